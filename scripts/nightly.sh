@@ -16,8 +16,8 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams rolling power-cut
-  large-machines many-cpus log-cleanup deploy soak)
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds large-failover fuzz faults kill9
+  kill-streams rolling power-cut large-machines many-cpus log-cleanup deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -51,6 +51,7 @@ step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --package corelog --package corelog-engine --features corelog/planted planted; }
 step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
 step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
+step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount

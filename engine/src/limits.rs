@@ -19,6 +19,13 @@ pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
 pub(crate) const INTERNAL_PARTITIONS: usize = 200;
 
+/// The bytes of partition records, for about 11,000 partitions, after which a change such as a failover continues in
+/// another metadata log entry. Nodes decode and apply an entry without yielding, and no other change can overtake it.
+pub const METADATA_ENTRY_BYTES: usize = 1 << 20;
+
+/// Maximum number of ISR changes that a shard sends in one request. Their records fit into one metadata log entry.
+pub(crate) const MAX_ISR_CHANGES_PER_REQUEST: usize = 4_096;
+
 /// Maximum number of group commits in flight per core. A group commit is one durable write to the core's write-ahead
 /// journal.
 ///

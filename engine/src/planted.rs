@@ -524,6 +524,27 @@ pub enum Bug {
     /// The replication model in `engine/model` has it as two bugs, `registration-keeps-pending` and
     /// `register-while-pending`.
     RegisterWhilePending,
+    /// Deliberate bug: a new controller finishes its predecessor's partition changes only if some broker is fenced.
+    ///
+    /// The replication model in `engine/model` has it as two bugs, `resume-only-if-fenced` and
+    /// `controller-forgets-failover`.
+    ResumeOnlyIfFenced,
+    /// Deliberate bug: the controller accepts an ISR change from a fenced leader that a failover has not reached yet.
+    ///
+    /// The replication model in `engine/model` calls it `alter-by-fenced-leader`.
+    AlterByFencedLeader,
+    /// Deliberate bug: the controller holds an unclean election although a later entry would elect a leader cleanly.
+    ///
+    /// The replication model in `engine/model` calls it `unclean-if-leaderless`.
+    UncleanIfLeaderless,
+    /// Deliberate bug: a broker with an empty disk is registered before it has left every ISR and ELR.
+    ///
+    /// The replication model in `engine/model` calls it `register-before-revoke`.
+    RegisterBeforeRevoke,
+    /// Deliberate bug: a lower `min.insync.replicas` is committed although some ELRs have not been cleared for it.
+    ///
+    /// The replication model in `engine/model` calls it `min-before-elr`.
+    MinIsrBeforeElr,
     /// Deliberate bug: the high watermark advances without waiting for a broker that is fenced but still in the ISR.
     ///
     /// The replication model in `engine/model` calls it `hw-skips-pending`.
@@ -632,7 +653,7 @@ impl Bug {
 
     /// The deliberate bugs in partition replication that the engine's cluster tests enable and must detect. They are
     /// based on the replication model in `engine/model`.
-    pub const REPLICATION_BUGS: [Bug; 34] = [
+    pub const REPLICATION_BUGS: [Bug; 39] = [
         Bug::UncleanDespiteElr,
         Bug::AlterBeforeCommit,
         Bug::ExpandBehindAll,
@@ -665,6 +686,11 @@ impl Bug {
         Bug::SettleWithoutEcho,
         Bug::AlterWhilePending,
         Bug::RegisterWhilePending,
+        Bug::ResumeOnlyIfFenced,
+        Bug::AlterByFencedLeader,
+        Bug::UncleanIfLeaderless,
+        Bug::RegisterBeforeRevoke,
+        Bug::MinIsrBeforeElr,
         Bug::HwSkipsPending,
         Bug::LateRegistration,
     ];

@@ -18,7 +18,7 @@ pub struct Version(pub u8);
 impl Version {
     /// The formats of every build that does not know the feature `corelog.version`.
     pub const V1: Version = Version(1);
-    /// Adds the automatic restoration of votes.
+    /// Adds the automatic restoration of votes, changes that take several metadata entries, and traffic classes.
     pub const V2: Version = Version(2);
 
     /// The oldest version that this build can read and write.

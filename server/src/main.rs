@@ -155,6 +155,7 @@ fn broker_config(
         accept_loss: settings.accept_loss,
         journal_bypass: settings.journal_bypass,
         snapshot_after_bytes: None,
+        metadata_entry_bytes: None,
         journal_iops: settings.journal_iops,
         min_zero_copy_bytes: settings.zero_copy_send.then_some(engine::io::MIN_ZERO_COPY_BYTES),
         descriptors,

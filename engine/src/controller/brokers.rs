@@ -4,17 +4,21 @@
 //! the metadata log never have to compute one themselves.
 //!
 //! A fenced broker leaves an ISR only after another member of that ISR has proven that it is still alive. That member
-//! is called a *witness*. A fenced broker is called *pending* while it is still in an ISR that has an unfenced member.
+//! is called a *witness*. A fenced broker is called *pending* while it is still in an ISR that has an unfenced member,
+//! or is still the leader of a partition.
+//!
+//! A change that affects many partitions takes several entries (replication R25). Fencing and unfencing write the
+//! broker's record in the first entry, and [`fence`] finishes both. Registering and unregistering write it in the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Context;
-use super::partition_change::{PartitionChange, has_pending_removal};
+use super::partition_change::{PartitionChange, has_pending_removal, is_election_overdue};
 use crate::log::PartitionId;
 use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason};
 use crate::metadata::image::Topic;
-use crate::metadata::partitions::PartitionState;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -143,12 +147,21 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     if planted!(EmptyDiskStays) {
         is_intact = true;
     }
-    let mut last_replica_count = 0;
+    if !is_intact
+        && !registration.is_disk_replaced
+        && let last_replica_count @ 1.. = count_last_replicas(context, id).await
+    {
+        let reason = format!(
+            "Broker {id} has an empty or outdated data directory, but was the last replica with all records \
+             of {last_replica_count} partition(s). Restore its data directory. If the data is lost, start the broker \
+             with --accept-loss and run an unclean leader election."
+        );
+        return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
+    }
     let partition_records = change_partitions(context, image, image.topics.values(), |partition, state, change| {
         let is_last = state.electable().count() == 1;
         let is_lost = state.electable().any(|replica| replica == id)
             && (!is_intact || registration.suspect_logs.loses_eligibility(partition, is_last));
-        last_replica_count += usize::from(is_lost && is_last);
         is_lost.then(|| {
             if is_last && !is_intact {
                 change().revoke_eligibility(id).put_last(id)
@@ -158,21 +171,18 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         })
     });
     let partition_records = partition_records.await;
-    if last_replica_count > 0 && !is_intact && !registration.is_disk_replaced {
-        let reason = format!(
-            "Broker {id} has an empty or outdated data directory, but was the last replica with all records \
-             of {last_replica_count} partition(s). Restore its data directory. If the data is lost, start the broker \
-             with --accept-loss and run an unclean leader election."
-        );
-        return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
-    }
     let broker = Broker {
         epoch: image.offset + 1,
         directories: registration.directories.keys().copied().collect(),
         status: BrokerStatus { fence, survived_connection_refused: false },
         ..registration.broker.clone()
     };
-    context.records.push(MetadataRecord::RegisterBroker(broker));
+    // A registered broker does not report its losses again, so it must have left every ISR and ELR by then.
+    let mut is_last_entry = !context.space.has_overflowed();
+    if planted!(RegisterBeforeRevoke) {
+        is_last_entry = true;
+    }
+    context.records.extend(is_last_entry.then_some(MetadataRecord::RegisterBroker(broker)));
     context.records.extend(partition_records);
     Ok(image.offset + 1)
 }
@@ -192,25 +202,34 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
         return invalid(format!("Broker {id} is still considered alive. Stop it and wait until it is fenced."));
     }
-    let mut last_replica_count = 0;
-    let partition_records = change_partitions(context, image, image.topics.values(), |_, state, change| {
-        state.electable().find(|replica| *replica == id)?;
-        last_replica_count += usize::from(state.electable().count() == 1);
-        Some(change().revoke_eligibility(id))
-    });
-    let partition_records = partition_records.await;
+    let last_replica_count = count_last_replicas(context, id).await;
     if last_replica_count > 0 {
         return invalid(format!(
             "Broker {id} is the last replica with all records of {last_replica_count} partition(s). Restart it, run \
              an unclean leader election, or delete the affected topics."
         ));
     }
+    let partition_records = change_partitions(context, image, image.topics.values(), |_, state, change| {
+        state.electable().any(|replica| replica == id).then(|| change().revoke_eligibility(id))
+    });
+    let partition_records = partition_records.await;
     context.records.extend(partition_records);
-    context.records.push(MetadataRecord::UnregisterBroker { id });
+    context.records.extend((!context.space.has_overflowed()).then_some(MetadataRecord::UnregisterBroker { id }));
     Ok(())
 }
 
-/// Fences brokers and removes them from ISRs where possible.
+/// Returns the number of partitions whose only electable replica is on broker `id`.
+async fn count_last_replicas(context: &Context<'_>, id: i32) -> usize {
+    let mut count = 0;
+    for topic in context.image.topics.values() {
+        context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        count += topic.partitions.iter().filter(|state| state.electable().eq([id])).count();
+    }
+    count
+}
+
+/// Fences brokers and removes them from ISRs where possible. Also holds the elections that earlier entries had no space
+/// for.
 ///
 /// A fenced broker leaves an ISR only after another member has proven that it is still alive and can therefore lead.
 /// Returns the fenced brokers that remain in some ISR while that proof is awaited.
@@ -227,7 +246,10 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
     let mut pending = BTreeSet::new();
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
         let fenced = || state.isr.iter().copied().filter(|member| image.is_fenced(*member));
-        fenced().next()?;
+        let is_overdue = is_election_overdue(&image, state);
+        if fenced().next().is_none() && !is_overdue {
+            return None;
+        }
         let is_witness = |member: &i32| {
             state.isr.contains(member)
                 && !image.is_fenced(*member)
@@ -237,7 +259,7 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
         if witness.is_none() && has_pending_removal(&image, state) {
             pending.extend(fenced());
         }
-        Some(witness.into_iter().fold(change(), PartitionChange::remove_fenced))
+        (witness.is_some() || is_overdue).then(|| witness.into_iter().fold(change(), PartitionChange::remove_fenced))
     });
     let changes = changes.await;
     context.records.extend(changes);
@@ -287,19 +309,21 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) 
 }
 
 /// Returns the fenced brokers that are waiting to be removed from some ISR. These are the ones that still share an ISR
-/// with an unfenced broker.
+/// with an unfenced broker, and those that still lead a partition.
 async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> {
     let mut pending = BTreeSet::new();
     for topic in image.topics.values() {
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
         let members =
             topic.partitions.iter().filter(|state| has_pending_removal(image, state)).flat_map(|state| &state.isr);
-        pending.extend(members.filter(|member| image.is_fenced(**member)));
+        let leaders = topic.partitions.iter().map(|state| &state.leader).filter(|leader| **leader != NO_LEADER);
+        pending.extend(members.chain(leaders).filter(|member| image.is_fenced(**member)));
     }
     pending
 }
 
-/// Lets `decide` change each partition of `topics`, and returns a metadata record for each partition that changed.
+/// Lets `decide` change each partition of `topics`, and returns a metadata record for each partition that changed. Stops
+/// when the entry has no space left, which makes the whole request continue in the next entry.
 ///
 /// `decide` receives the partition's id, its current state, and a function that creates a builder for its next state.
 /// It returns the builder, or `None` to leave the partition as it is.
@@ -310,13 +334,16 @@ pub(super) async fn change_partitions<'i>(
     mut decide: impl FnMut(PartitionId, &'i PartitionState, &dyn Fn() -> PartitionChange<'i>) -> Option<PartitionChange<'i>>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
-    for topic in topics {
+    for topic in topics.into_iter().take_while(|_| !context.space.has_overflowed()) {
         let (topic_id, min, before) = (topic.id, image.min_insync_replicas(topic), records.len());
         for (partition, state) in (0..).zip(&topic.partitions) {
             let change =
                 decide(PartitionId { topic_id, partition }, state, &|| PartitionChange::new(image, state, min));
-            let state = change.and_then(PartitionChange::build);
-            records.extend(state.map(|state| MetadataRecord::Partition { topic_id, partition, state }));
+            let Some(state) = change.and_then(PartitionChange::build) else { continue };
+            if !context.space.take(&state) {
+                break;
+            }
+            records.push(MetadataRecord::Partition { topic_id, partition, state });
         }
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST + records.len() - before).await;
     }

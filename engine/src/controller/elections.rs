@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use super::Context;
 use super::brokers::{PARTITIONS_PER_COST, change_partitions};
-use super::partition_change::PartitionChange;
+use super::partition_change::{PartitionChange, needs_unclean_election};
 use super::placement;
 use super::request::truncate_name;
 use crate::coordinator::CoordinatorKind;
@@ -134,7 +134,7 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
         let changes = change_partitions(context, image, [topic], |id, state, change| {
             if state.leader == NO_LEADER {
                 let replica = state.replicas.iter().find(|replica| allows_unclean && unfenced.contains(replica))?;
-                return Some(change().with_unclean_leader(*replica));
+                return needs_unclean_election(image, state).then(|| change().with_unclean_leader(*replica));
             }
             let missing = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
             let others = placement::rotated(&unfenced, id.partition as usize).filter(|id| !state.replicas.contains(id));
@@ -172,8 +172,7 @@ pub fn elect(
             Ok(change.with_leader(preferred))
         }
         ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
-        // An unfenced ISR or ELR member would already have been elected.
-        ElectionType::Unclean if state.leader != NO_LEADER => Err(ErrorCode::ElectionNotNeeded),
+        ElectionType::Unclean if !needs_unclean_election(image, state) => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Unclean => {
             unfenced.map(|replica| change.with_unclean_leader(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
         }

@@ -3,19 +3,20 @@
 //!
 //! Enforces two rules from `engine/docs/replication.md`:
 //! - An ISR change is accepted only if its epochs and broker incarnation ids are current (R9).
-//! - The ELR is updated atomically with any change to the ISR or to its minimum size (R15).
+//! - The ELR is updated atomically with any change to the ISR, and no later than a change to its minimum size (R15).
 //!
 //! Error codes match Kafka's `ReplicationControlManager`.
 
 use std::collections::BTreeSet;
 
-use super::Context;
 use super::brokers::change_partitions;
+use super::entry_space::EntrySpace;
 use super::partition_change::{PartitionChange, has_pending_removal};
+use super::{Context, may_split_changes};
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{IsrChange, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord, min_isr};
+use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Uuid};
 
 /// Handles AlterPartition and returns one result per change.
@@ -53,6 +54,10 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
     if planted!(AlterWhilePending) {
         has_pending_fence = false;
     }
+    let mut is_leader_fenced = image.is_fenced(state.leader) && !has_pending_removal(image, state);
+    if planted!(AlterByFencedLeader) {
+        is_leader_fenced = false;
+    }
     let checks = [
         (change.leader_epoch > state.leader_epoch, ErrorCode::NotController),
         (change.partition_epoch > state.partition_epoch, ErrorCode::NotController),
@@ -60,9 +65,9 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
         (change.leader != state.leader, ErrorCode::InvalidRequest),
         (change.partition_epoch < state.partition_epoch, ErrorCode::InvalidUpdateVersion),
         (isr.len() != change.isr.len() || isr.is_empty(), ErrorCode::InvalidRequest),
-        // Replication R23: no ISR change while a removal is pending, because the request may be an old one from a dead
-        // leader.
-        (has_pending_fence, ErrorCode::OperationNotAttempted),
+        // Replication R23 and R25: no ISR change until a failover has reached the partition, because the request may be
+        // an old one from a dead leader.
+        (has_pending_fence || is_leader_fenced, ErrorCode::OperationNotAttempted),
         (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
     ];
     if let Some((_, error)) = checks.into_iter().find(|(applies, _)| *applies) {
@@ -77,13 +82,21 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
     Ok(next.build().expect("an accepted ISR change bumps the partition epoch"))
 }
 
-/// Returns the partition records that update the eligible leader replicas (ELR) after a change of
-/// `min.insync.replicas`. `context` holds the records of that config change, and `after` is the metadata image with
-/// them applied.
+/// The partition records that a change of `min.insync.replicas` needs.
+pub(super) enum ElrUpdate {
+    /// Commit these records in one entry with the change.
+    With(Vec<MetadataRecord>),
+    /// Too many partitions are affected. Commit these records in place of the change, and then try the change again.
+    Before(Vec<MetadataRecord>),
+}
+
+/// Updates the eligible leader replicas (ELR) for a change of `min.insync.replicas`. `context` holds the records of
+/// that change, and `after` is the metadata image with them applied.
 ///
-/// The config change and the returned records must be committed in one metadata log entry. A lower minimum lets a
-/// leader commit data that ELR members do not have, so they must leave the ELR at the same moment.
-pub(super) async fn update_elr_for_min_isr(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
+/// A lower minimum lets a leader commit data that ELR members do not have, so they must leave the ELR no later than
+/// that (replication R25). Leaving earlier is safe.
+pub(super) async fn update_elr_for_min_isr(context: &mut Context<'_>, after: &MetadataImage) -> ElrUpdate {
+    let before = context.image;
     let mut topics = BTreeSet::new();
     for record in &context.records {
         if let MetadataRecord::TopicConfig { topic_id, name, .. } = record
@@ -93,16 +106,41 @@ pub(super) async fn update_elr_for_min_isr(context: &Context<'_>, after: &Metada
         }
     }
     // Inherited values also change when a node joins, leaves or restarts with a different configuration.
-    if min_isr::setting_names().any(|name| context.image.broker_min_isr(name) != after.broker_min_isr(name)) {
+    if after.inherits_other_min_isr_than(before) {
         topics.extend(after.topics.keys());
     }
+    let topics = || topics.iter().filter_map(|id| before.topics.get(id).zip(after.topics.get(id)));
+    let loses_elr =
+        |state: &PartitionState, min| !state.elr.is_empty() && state.isr.len() >= state.effective_min_isr(min);
+    let may_split = may_split_changes(before);
+    if may_split {
+        context.space = EntrySpace::new(context.limits.entry_bytes);
+        let mut records = Vec::new();
+        for (old, new) in topics() {
+            let min = after.min_insync_replicas(new);
+            let changes = change_partitions(context, before, [old], |_, state, change| {
+                loses_elr(state, min).then(|| change().without_elr())
+            });
+            records.extend(changes.await);
+            if context.space.has_overflowed() {
+                if planted!(MinIsrBeforeElr) {
+                    return ElrUpdate::With(Vec::new());
+                }
+                return ElrUpdate::Before(records);
+            }
+        }
+    }
+    // The remaining ELRs are those just counted, and those of the partitions that the request itself changes.
+    context.space = EntrySpace::new(usize::MAX);
     let mut records = Vec::new();
-    for (old, topic) in topics.iter().filter_map(|id| context.image.topics.get(id).zip(after.topics.get(id))) {
-        let (old, new) = (context.image.min_insync_replicas(old), after.min_insync_replicas(topic));
+    for (old, topic) in topics() {
+        let (old, new) = (before.min_insync_replicas(old), after.min_insync_replicas(topic));
         let changes = change_partitions(context, after, [topic], |_, state, change| {
-            (state.effective_min_isr(old) != state.effective_min_isr(new)).then(|| change().with_new_partition_epoch())
+            // An older broker notices an inherited minimum only through a partition record.
+            let is_new_min = state.effective_min_isr(old) != state.effective_min_isr(new);
+            (if may_split { loses_elr(state, new) } else { is_new_min }).then(|| change().with_new_partition_epoch())
         });
         records.extend(changes.await);
     }
-    records
+    ElrUpdate::With(records)
 }

@@ -10,6 +10,7 @@ pub mod brokers;
 pub mod describe;
 mod dynamic_configs;
 pub mod elections;
+mod entry_space;
 pub mod features;
 mod isr;
 pub mod node_info;
@@ -37,6 +38,9 @@ use crate::io::YieldBudget;
 use crate::metadata::image::ApplyError;
 use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::version::Version;
+use entry_space::EntrySpace;
+use isr::ElrUpdate;
 
 /// The inputs for handling one controller request, and the records produced so far.
 pub(crate) struct Context<'a> {
@@ -47,26 +51,41 @@ pub(crate) struct Context<'a> {
     limits: MetadataLimits,
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
+    space: EntrySpace,
     /// Tracks the CPU work done for this request, so that a very large request regularly yields to other tasks on the
     /// same thread.
     yield_budget: &'a YieldBudget,
 }
 
-/// Limits on the size of the cluster metadata, derived from the available memory.
+/// Limits on the size of the cluster metadata and of its changes.
 #[derive(Debug, Clone, Copy)]
 pub struct MetadataLimits {
     /// Maximum total number of partitions, including those of internal topics.
     pub partitions: usize,
     /// Maximum memory for configs, ACLs, quotas and credentials; see `MetadataImage::setting_bytes`.
     pub setting_bytes: usize,
+    /// The bytes of partition records after which a change continues in another metadata log entry.
+    pub entry_bytes: usize,
+}
+
+impl MetadataLimits {
+    /// No limits.
+    pub const NONE: MetadataLimits =
+        MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX, entry_bytes: usize::MAX };
+}
+
+/// Returns true if a change may take several metadata log entries. An older controller could not finish such a change.
+fn may_split_changes(image: &MetadataImage) -> bool {
+    crate::metadata::features::version(image) >= Version::V2
 }
 
 /// The result of handling a controller request.
 pub struct Decision {
     /// The metadata records to append. If there are none, the reply can be sent immediately.
     pub records: Vec<MetadataRecord>,
-    /// The reply to send once the records are durable.
-    pub reply: ControllerReply,
+    /// The reply to send once the records are durable. `None` if the records are only a part of the change. The caller
+    /// must then handle the request again for the next entry.
+    pub reply: Option<ControllerReply>,
     /// A copy of the controller with `records` applied. The caller replaces its controller with this copy once the
     /// records are durable.
     pub after: Controller,
@@ -83,13 +102,17 @@ pub struct Controller {
 impl Controller {
     /// Creates a controller with an empty image and no size limits.
     pub fn new(settings: Arc<Settings>) -> Controller {
-        let limits = MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX };
-        Controller { image: Arc::default(), settings, limits }
+        Controller { image: Arc::default(), settings, limits: MetadataLimits::NONE }
     }
 
     /// Sets the metadata size limits for later requests.
-    pub(crate) fn set_limits(&mut self, limits: MetadataLimits) {
+    pub fn set_limits(&mut self, limits: MetadataLimits) {
         self.limits = limits;
+    }
+
+    /// Returns the metadata size limits.
+    pub(crate) fn limits(&self) -> MetadataLimits {
+        self.limits
     }
 
     /// Returns the node's startup settings.
@@ -220,18 +243,20 @@ impl Controller {
             after = after.with_records(&upgrade);
             context.records.extend(upgrade);
         }
-        let elr_records = isr::update_elr_for_min_isr(&context, &after.image).await;
-        let after = after.with_records(&elr_records);
-        context.records.extend(elr_records);
-        let records = context.records;
-        match self.has_memory_for(request, &after) || creates_internal_topic(&records) {
-            true => Decision { records, reply, after },
-            false => {
-                let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, \
-                     or increase --memory.";
-                let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
-                Decision { records: Vec::new(), reply, after: self.clone() }
+        if !self.has_memory_for(request, &after) && !creates_internal_topic(&context.records) {
+            let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, or \
+                 increase --memory.";
+            let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
+            return Decision { records: Vec::new(), reply: Some(reply), after: self.clone() };
+        }
+        let reply = (!context.space.has_overflowed()).then_some(reply);
+        match isr::update_elr_for_min_isr(&mut context, &after.image).await {
+            ElrUpdate::With(records) => {
+                let after = after.with_records(&records);
+                context.records.extend(records);
+                Decision { records: context.records, reply, after }
             }
+            ElrUpdate::Before(records) => Decision { after: self.with_records(&records), records, reply: None },
         }
     }
 
@@ -285,7 +310,8 @@ impl Controller {
     fn context<'a>(&'a self, random: &'a mut dyn FnMut() -> u64, yield_budget: &'a YieldBudget) -> Context<'a> {
         let (image, settings) = (&self.image, &self.settings);
         let brokers = image.brokers.keys().copied().collect();
-        Context { image, settings, brokers, limits: self.limits, random, records: Vec::new(), yield_budget }
+        let space = EntrySpace::new(if may_split_changes(image) { self.limits.entry_bytes } else { usize::MAX });
+        Context { image, settings, brokers, limits: self.limits, random, records: Vec::new(), space, yield_budget }
     }
 }
 

@@ -22,6 +22,26 @@ pub(super) fn has_pending_removal(image: &MetadataImage, state: &PartitionState)
     0 < fenced && fenced < state.isr.len()
 }
 
+/// Returns true if the partition's leader does not yet reflect which brokers are fenced. Either it has a leader although
+/// its whole ISR is fenced, or it has none although an electable replica is unfenced.
+///
+/// This state exists only between the entries of one change. See rule R25 in `engine/docs/replication.md`.
+pub(super) fn is_election_overdue(image: &MetadataImage, state: &PartitionState) -> bool {
+    match state.leader {
+        NO_LEADER => state.electable().any(|replica| !image.is_fenced(replica)),
+        _ => state.isr.iter().all(|member| image.is_fenced(*member)),
+    }
+}
+
+/// Returns true if only an unclean election can give the partition a leader now. See rule R22 in
+/// `engine/docs/replication.md`.
+pub(super) fn needs_unclean_election(image: &MetadataImage, state: &PartitionState) -> bool {
+    if planted!(UncleanIfLeaderless) {
+        return state.leader == NO_LEADER;
+    }
+    state.leader == NO_LEADER && !is_election_overdue(image, state)
+}
+
 /// A builder for a partition's next state: its replicas, ISR, eligible leader replicas, leader and epochs.
 pub(super) struct PartitionChange<'a> {
     /// The cluster metadata. It already reflects any fencing or unfencing of brokers that is committed together with
@@ -78,6 +98,12 @@ impl<'a> PartitionChange<'a> {
             return self;
         }
         self.after.isr.retain(|member| *member != broker);
+        self
+    }
+
+    /// Empties the ELR, ahead of a lower `min.insync.replicas`. See rule R25 in `engine/docs/replication.md`.
+    pub(super) fn without_elr(mut self) -> PartitionChange<'a> {
+        self.complete.retain(|member| self.before.isr.contains(member));
         self
     }
 

@@ -148,6 +148,9 @@ struct ControllerTerm {
     /// Fenced brokers that may still have to be removed from some ISR. Such a removal waits until another member of the
     /// ISR proves that it is alive.
     pending: BTreeSet<i32>,
+    /// True if the fencing or unfencing of a broker may not have reached all partitions, because that takes several
+    /// metadata log entries (replication R25).
+    is_unfinished: bool,
     /// True if some broker has answered the controller's liveness check since the last poll.
     ///
     /// A fenced broker leaves an ISR only after another member has answered. A new answer therefore means that
@@ -206,10 +209,16 @@ impl Sessions {
             due_nonce: BTreeMap::new(),
             admitted: BTreeMap::new(),
             first_echo_at: None,
-            pending: image.brokers.keys().copied().filter(|id| image.is_fenced(*id)).collect(),
+            pending: BTreeSet::new(),
+            is_unfinished: false,
             has_echoes: true,
             grace_until: None,
         });
+        // The previous controller may have stopped between two entries of one change.
+        if planted!(ResumeOnlyIfFenced) && image.brokers.keys().all(|id| !image.is_fenced(*id)) {
+            return;
+        }
+        self.on_unfinished(image);
     }
 
     /// Returns the broker heartbeat interval and session timeout in use.
@@ -230,9 +239,9 @@ impl Sessions {
         self.term.as_ref().map(|term| term.nonce)
     }
 
-    /// Returns true if a broker is about to be fenced.
+    /// Returns true if a broker is about to be fenced, or a failover needs further entries.
     pub(crate) fn is_fencing(&self) -> bool {
-        self.term.as_ref().is_some_and(|term| !term.due.is_empty() || term.grace_until.is_some())
+        self.term.as_ref().is_some_and(|term| !term.due.is_empty() || term.is_unfinished || term.grace_until.is_some())
     }
 
     /// Returns the first time after the last poll at which a broker can become unresponsive. Returns `None` unless this
@@ -347,7 +356,8 @@ impl Sessions {
     }
 
     /// Checks the broker sessions, and returns a request to fence or unfence brokers if one is due. The caller submits
-    /// it to the controller and passes the reply to [`Sessions::on_pending`].
+    /// it to the controller and passes the reply to [`Sessions::on_pending`], or calls [`Sessions::on_unfinished`] if
+    /// there is no reply yet.
     ///
     /// Call this after handling all received messages, and several times per heartbeat interval.
     pub fn poll(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
@@ -364,6 +374,15 @@ impl Sessions {
     pub fn on_pending(&mut self, pending: BTreeSet<i32>) {
         if let Some(term) = &mut self.term {
             term.pending = pending;
+        }
+    }
+
+    /// Records that the fencing or unfencing of brokers has not reached all partitions of `image`. The next poll returns
+    /// a request that continues it. No fenced broker may register or be unfenced until it is finished.
+    pub fn on_unfinished(&mut self, image: &MetadataImage) {
+        if let Some(term) = &mut self.term {
+            term.pending = image.brokers.keys().copied().filter(|id| image.is_fenced(*id)).collect();
+            term.is_unfinished = true;
         }
     }
 
@@ -424,7 +443,8 @@ impl Sessions {
             can_fence |= fewest.is_some();
         }
         let retry_pending = std::mem::take(&mut term.has_echoes) && !term.pending.is_empty();
-        if !can_fence && !retry_pending {
+        let is_unfinished = std::mem::take(&mut term.is_unfinished);
+        if !can_fence && !retry_pending && !is_unfinished {
             return None;
         }
         let brokers = if can_fence { std::mem::take(&mut term.due) } else { BTreeMap::new() };

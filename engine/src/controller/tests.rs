@@ -53,7 +53,7 @@ impl Cluster {
         let offset = self.controller.image().offset + records.len() as i64;
         self.controller = after;
         self.controller.apply(&[], offset).expect("applying no records succeeds");
-        (reply, records)
+        (reply.expect("the change fits into one entry"), records)
     }
 
     fn create(&mut self, topics: Vec<NewTopic>) -> Vec<CreatedTopic> {
@@ -125,7 +125,7 @@ const SUBTRACT: i8 = 3;
 #[test]
 fn partition_limit_exempts_internal_topics() {
     let mut cluster = Cluster::new(&[]);
-    cluster.controller.set_limits(MetadataLimits { partitions: INTERNAL_PARTITIONS + 10, setting_bytes: usize::MAX });
+    cluster.controller.set_limits(MetadataLimits { partitions: INTERNAL_PARTITIONS + 10, ..MetadataLimits::NONE });
     let topic = |name: &str, partitions| NewTopic {
         name: name.to_owned(),
         partitions,
@@ -150,7 +150,7 @@ fn settings_memory_limit_blocks_only_growth() {
         cluster.create_one(topic(name, 1, 1)).expect("the topic is created");
     }
     let before = cluster.controller.image().setting_bytes;
-    cluster.controller.set_limits(MetadataLimits { partitions: usize::MAX, setting_bytes: (before + 2_500) / 3 * 4 });
+    cluster.controller.set_limits(MetadataLimits { setting_bytes: (before + 2_500) / 3 * 4, ..MetadataLimits::NONE });
     let long = "0:1,".repeat(400) + "0:1";
     let throttled = "leader.replication.throttled.replicas";
     assert_eq!(cluster.alter(named("t"), &[(throttled, SET, Some(&long))]), Ok(()));

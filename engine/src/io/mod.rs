@@ -9,6 +9,7 @@
 //! - An operation owns its buffers until it completes, even if its future is dropped.
 
 pub mod buffer;
+mod disk_activity;
 pub(crate) mod fault;
 pub mod local;
 pub mod mailbox;
@@ -26,7 +27,7 @@ use std::cell::OnceCell;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -38,8 +39,10 @@ use rustls::pki_types::CertificateDer;
 use crate::memory::MemoryBudget;
 use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
+use disk_activity::Operation;
 use zero_copy::{ZeroCopy, ZeroCopySender};
 
+pub(crate) use disk_activity::DiskActivity;
 pub(crate) use rate_limiter::RateLimiter;
 use unsent::Unsent;
 pub use unsent::copy_out;
@@ -150,9 +153,14 @@ pub struct Io(Backend, Rc<CoreState>);
 struct CoreState {
     stats: Arc<CoreStats>,
     zero_copy: OnceCell<Rc<ZeroCopy>>,
+    disks: OnceCell<Vec<Rc<DiskActivity>>>,
 }
 
 impl CoreState {
+    fn disk_of(&self, path: &Path) -> Option<&Rc<DiskActivity>> {
+        DiskActivity::of(self.disks.get()?, path)
+    }
+
     /// Wraps a socket in a plaintext stream of this core.
     fn stream(&self, backend: StreamBackend) -> Stream {
         Stream { socket: Socket(backend), tls: None, zero_copy: self.zero_copy.get().map(ZeroCopySender::new) }
@@ -318,11 +326,20 @@ impl Io {
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.open(path, mode).await.map(FileBackend::Sim),
         };
-        retry_transient(open).await.map(File)
+        let disk = self.1.disk_of(path);
+        let _operation = Operation::on(disk.filter(|_| matches!(mode, OpenMode::Create | OpenMode::CreateNew)));
+        retry_transient(open).await.map(|file| File(file, disk.cloned()))
+    }
+
+    /// Starts counting this core's operations below each of `dirs`, except on files that are already open. Returns one
+    /// counter per directory. Only the first call sets the directories.
+    pub(crate) fn watch_disks(&self, dirs: Vec<PathBuf>) -> Vec<Rc<DiskActivity>> {
+        self.1.disks.get_or_init(|| dirs.into_iter().map(DiskActivity::new).collect()).clone()
     }
 
     /// Creates a directory with mode 0700. Fails with `AlreadyExists` if it exists.
     pub async fn create_dir(&self, path: &Path) -> io::Result<()> {
+        let _operation = Operation::on(self.1.disk_of(path));
         retry_transient(async || backend!(self, Backend, io => io.create_dir(path).await)).await
     }
 
@@ -335,6 +352,7 @@ impl Io {
 
     /// Renames a file or directory; an existing file at `to` is replaced. Durable after [`Io::sync_dir`].
     pub async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _operation = Operation::on(self.1.disk_of(to));
         retry_transient(async || backend!(self, Backend, io => io.rename(from, to).await)).await
     }
 
@@ -360,6 +378,7 @@ impl Io {
 
     /// Makes the directory's entries durable.
     pub async fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        let _operation = Operation::on(self.1.disk_of(path));
         backend!(self, Backend, io => io.sync_dir(path).await)
     }
 
@@ -438,7 +457,7 @@ impl Io {
 
 /// An open file. Clones share the descriptor, which is closed when the last clone is dropped.
 #[derive(Clone)]
-pub struct File(FileBackend);
+pub struct File(FileBackend, Option<Rc<DiskActivity>>);
 
 #[derive(Clone)]
 enum FileBackend {
@@ -589,6 +608,7 @@ impl File {
     async fn write_all(&self, mut position: u64, mut bytes: Bytes, durable: bool) -> io::Result<()> {
         assert_aligned(position, bytes.len());
         assert_eq!(bytes.as_ptr() as usize % BLOCK, 0, "direct I/O requires block-aligned memory");
+        let _operation = Operation::on(self.1.as_ref());
         while !bytes.is_empty() {
             match backend!(self, FileBackend, file => file.write_once(position, bytes.clone(), durable).await) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -609,11 +629,13 @@ impl File {
     /// Makes all completed writes to the file durable (fdatasync). After an error those writes must be considered lost:
     /// the caller must not retry and trust a later success.
     pub async fn sync(&self) -> io::Result<()> {
+        let _operation = Operation::on(self.1.as_ref());
         backend!(self, FileBackend, file => file.sync().await).map_err(fault::flush_error)
     }
 
     /// Reserves space for `[position, position + len)`; the file grows to cover it.
     pub async fn allocate(&self, position: u64, len: u64) -> io::Result<()> {
+        let _operation = Operation::on(self.1.as_ref());
         retry_transient(async || backend!(self, FileBackend, file => file.allocate(position, len).await)).await
     }
 

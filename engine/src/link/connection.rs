@@ -52,12 +52,42 @@ fields!(Preamble { to, channel });
 /// The kind of traffic that an inter-node connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
-    /// Metadata quorum traffic: Raft messages, heartbeats and controller requests.
+    /// Metadata quorum traffic of [`TrafficClass::Control`], and of any class that has no connection of its own.
     Metadata,
     /// Partition traffic, such as replication, between one core on each of two nodes.
     Shards(Route),
+    /// Metadata quorum traffic of [`TrafficClass::Log`].
+    MetadataLog,
+    /// Metadata quorum traffic of [`TrafficClass::Admin`].
+    Admin,
 }
-variants!(Channel { 1 => Metadata, 2 => Shards(route) });
+variants!(Channel { 1 => Metadata, 2 => Shards(route), #[since(V2)] 3 => MetadataLog, #[since(V2)] 4 => Admin });
+
+/// A class of metadata quorum messages. Each has its own connection and queues, so that no message waits behind one of
+/// another class. Messages of different classes can overtake each other.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TrafficClass {
+    /// Small messages whose delay looks like a failure, such as heartbeats and votes.
+    #[default]
+    Control,
+    /// Metadata log entries and snapshots, and the requests that brokers need in order to serve.
+    Log,
+    /// Requests and replies of any size, mostly on behalf of clients.
+    Admin,
+}
+
+impl TrafficClass {
+    /// The number of classes. `class as usize` is below it.
+    pub const COUNT: usize = 3;
+
+    pub(super) fn channel(self) -> Channel {
+        match self {
+            TrafficClass::Control => Channel::Metadata,
+            TrafficClass::Log => Channel::MetadataLog,
+            TrafficClass::Admin => Channel::Admin,
+        }
+    }
+}
 
 /// Identifies the shard (a core that serves partitions) at each end of an inter-node connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

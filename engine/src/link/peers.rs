@@ -4,6 +4,9 @@
 //! Delivery is best-effort: messages may be lost and are not resent here. When a connection closes, the peer is probed
 //! by reconnecting. This detects a dead process long before its heartbeats time out.
 //!
+//! From version 2, a node opens one more connection per [`TrafficClass`] to each peer that it sends messages to. They
+//! last no longer than the first connection, which carries the messages of any class whose own connection is down.
+//!
 //! Invariant: regardless of the peer's behaviour, a connection buffers at most one inbound frame, and
 //! `MAX_QUEUED_BYTES` plus one frame outbound.
 
@@ -18,7 +21,7 @@ use futures_lite::future::or;
 
 use super::connection::{
     self, Channel, Greeting, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble,
-    RECONNECT_DELAY, ShardPeer, ShutdownOnDrop,
+    RECONNECT_DELAY, ShardPeer, ShutdownOnDrop, TrafficClass,
 };
 use super::eviction::select_eviction_victim;
 use super::field::Field;
@@ -31,7 +34,9 @@ use crate::version::{NodeTooOld, Version, VersionOffer};
 
 /// Size limit of a connection's send queue. Messages are dropped while the queue is full.
 const MAX_QUEUED_BYTES: usize = 8 << 20;
-/// Maximum number of inbound connections per node. The oldest is closed when the limit is exceeded.
+/// Queued bytes above which a connection has a backlog. Heartbeats alone never reach it.
+const BACKLOG_BYTES: usize = 64 << 10;
+/// Maximum number of inbound connections per node and traffic class. The oldest is closed when the limit is exceeded.
 const MAX_CONNECTIONS_PER_PEER: usize = 2;
 /// Delay before retrying a refused connection. If the retry is refused too, the peer's process is considered dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
@@ -58,6 +63,12 @@ pub enum Event<M> {
     Stream(ShardPeer, Stream),
 }
 
+/// A message that [`Peers`] can send.
+pub trait PeerMessage: Field + 'static {
+    /// Returns the class that selects the message's connection.
+    fn class(&self) -> TrafficClass;
+}
+
 /// Each node's addresses, as `HOST:PORT`.
 pub type AddressBook = BTreeMap<i32, Vec<String>>;
 
@@ -71,6 +82,8 @@ pub struct Peers<M> {
     too_old: Cell<Option<NodeTooOld>>,
     too_old_notify: Notify,
     outbound: RefCell<BTreeMap<i32, Rc<Peer>>>,
+    /// Notified when a peer gets its first message, and when the finalized version rises.
+    classes_notify: Notify,
     /// Inbound connections, keyed by the order in which they were accepted.
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
@@ -85,8 +98,10 @@ struct Peer {
     /// The addresses at which to connect to the peer. Empty once the peer has been removed from the list of known
     /// nodes.
     addresses: RefCell<Vec<String>>,
-    is_connected: Cell<bool>,
-    outbox: Outbox,
+    /// False while the connection only serves to detect the exit of the peer's process.
+    has_been_sent_to: Cell<bool>,
+    /// The send queue of each traffic class, while its connection is open.
+    outboxes: [RefCell<Option<Rc<Outbox>>>; TrafficClass::COUNT],
 }
 
 struct InboundConnection {
@@ -95,10 +110,16 @@ struct InboundConnection {
     /// The identity of the remote node, as stated in its latest message on this connection. `None` before the first
     /// message.
     from: Cell<Option<Sender>>,
-    outbox: Outbox,
+    class: Cell<TrafficClass>,
+    outbox: Rc<Outbox>,
 }
 
-impl<M: Field + 'static> Peers<M> {
+/// Returns the send queue that `find` has for `class`, or else the one for [`TrafficClass::Control`].
+fn class_or_control(class: TrafficClass, find: impl Fn(TrafficClass) -> Option<Rc<Outbox>>) -> Option<Rc<Outbox>> {
+    find(class).or_else(|| find(TrafficClass::Control))
+}
+
+impl<M: PeerMessage> Peers<M> {
     /// Creates the connection manager and spawns a task that accepts other nodes' connections on `listener` until
     /// shutdown. Received messages and connection events are passed to `deliver`.
     ///
@@ -120,6 +141,7 @@ impl<M: Field + 'static> Peers<M> {
             too_old: Cell::new(None),
             too_old_notify: Notify::default(),
             outbound,
+            classes_notify: Notify::default(),
             accepted,
             deliver: Box::new(deliver),
             next_warning,
@@ -141,7 +163,9 @@ impl<M: Field + 'static> Peers<M> {
 
     /// Sets the cluster's finalized version. New connections do not accept an older version.
     pub fn set_finalized_version(&self, finalized: Version) {
-        self.offer.update(|offer| VersionOffer::new(finalized, offer.max));
+        if self.offer.replace(VersionOffer::new(finalized, self.offer.get().max)).finalized != finalized {
+            self.classes_notify.notify();
+        }
     }
 
     /// Waits until a node of this cluster reports a finalized version that this node does not support.
@@ -200,16 +224,10 @@ impl<M: Field + 'static> Peers<M> {
         if to == self.identity().node_id {
             return (self.deliver)(Event::Message(self.identity(), message, 0));
         }
-        if let Some(peer) = self.outbound.borrow().get(&to).filter(|peer| peer.is_connected.get()) {
-            return self.queue(&peer.outbox, &message);
+        if self.outbound.borrow().get(&to).is_some_and(|peer| !peer.has_been_sent_to.replace(true)) {
+            self.classes_notify.notify();
         }
-        let accepted = self.accepted.borrow();
-        accepted
-            .values()
-            .rev()
-            .find(|it| self.node_of(it) == Some(to))
-            .into_iter()
-            .for_each(|it| self.queue(&it.outbox, &message));
+        self.queue(self.send_outbox(to, message.class()), &message);
     }
 
     /// Sends `message` back to `to`, the sender of an earlier message. Uses the connection that `to` opened, so its
@@ -218,22 +236,46 @@ impl<M: Field + 'static> Peers<M> {
         if to.incarnation == self.identity().incarnation {
             return (self.deliver)(Event::Message(self.identity(), message, 0));
         }
-        let accepted = self.accepted.borrow();
-        let is_recipient =
-            |it: &&Rc<InboundConnection>| it.from.get().is_some_and(|from| from.incarnation == to.incarnation);
-        // Queue only one message at a time for peers outside the cluster.
-        let can_queue = |it: &&Rc<InboundConnection>| self.node_of(it).is_some() || it.outbox.bytes() == 0;
-        accepted
-            .values()
-            .rev()
-            .find(is_recipient)
-            .filter(can_queue)
-            .into_iter()
-            .for_each(|it| self.queue(&it.outbox, &message));
+        self.queue(self.reply_outbox(to, message.class()), &message);
     }
 
-    fn queue(&self, outbox: &Outbox, message: &M) {
-        if outbox.bytes() < MAX_QUEUED_BYTES {
+    /// Returns true if [`Peers::send`] would queue a message of `class` behind much unsent data. That data may include
+    /// the message that the caller is about to repeat.
+    pub fn has_send_backlog(&self, to: i32, class: TrafficClass) -> bool {
+        self.send_outbox(to, class).is_some_and(|outbox| outbox.bytes() > BACKLOG_BYTES)
+    }
+
+    /// Like [`Peers::has_send_backlog`], for [`Peers::reply`].
+    pub fn has_reply_backlog(&self, to: Sender, class: TrafficClass) -> bool {
+        self.reply_outbox(to, class).is_some_and(|outbox| outbox.bytes() > BACKLOG_BYTES)
+    }
+
+    fn send_outbox(&self, to: i32, class: TrafficClass) -> Option<Rc<Outbox>> {
+        let outbound = |class| self.outbound.borrow().get(&to)?.outboxes[class as usize].borrow().clone();
+        class_or_control(class, outbound).or_else(|| self.inbound_outbox(class, |it| self.node_of(it) == Some(to)))
+    }
+
+    fn reply_outbox(&self, to: Sender, class: TrafficClass) -> Option<Rc<Outbox>> {
+        let is_recipient = |it: &InboundConnection| it.from.get().is_some_and(|it| it.incarnation == to.incarnation);
+        // Queue only one message at a time for peers outside the cluster.
+        let can_queue = |it: &InboundConnection| self.node_of(it).is_some() || it.outbox.bytes() == 0;
+        self.inbound_outbox(class, |it| is_recipient(it) && can_queue(it))
+    }
+
+    /// Returns the send queue for `class` of the newest inbound connection that `is_usable` accepts.
+    fn inbound_outbox(
+        &self,
+        class: TrafficClass,
+        is_usable: impl Fn(&InboundConnection) -> bool,
+    ) -> Option<Rc<Outbox>> {
+        let accepted = self.accepted.borrow();
+        class_or_control(class, |class| {
+            accepted.values().rev().find(|it| it.class.get() == class && is_usable(it)).map(|it| it.outbox.clone())
+        })
+    }
+
+    fn queue(&self, outbox: Option<Rc<Outbox>>, message: &M) {
+        if let Some(outbox) = outbox.filter(|outbox| outbox.bytes() < MAX_QUEUED_BYTES) {
             outbox.push(self.identity(), message);
         }
     }
@@ -244,21 +286,16 @@ impl<M: Field + 'static> Peers<M> {
             let (addresses, mut have_all_refused) = (peer.addresses.borrow().clone(), true);
             let mut started = self.io.now();
             for address in addresses {
-                let opened = self.open(id, &address).await;
+                let opened = self.open(id, &address, TrafficClass::Control).await;
                 self.warn_on_auth_failure(&address, &opened);
                 started = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-                // Queued messages are stale, and were addressed to a process that may have exited.
-                peer.outbox.clear();
-                let Ok((ShutdownOnDrop(ref stream), version)) = opened else { continue };
-                peer.outbox.set_version(version);
-                let is_wanted = || peer.addresses.borrow().contains(&address);
-                let read = self.read(stream, |from| from.node_id == id && is_wanted());
-                peer.is_connected.set(true);
-                let ended = or(peer.outbox.write_to(&self.io, stream, || self.greeting()), read).await;
-                peer.is_connected.set(false);
-                tracing::debug!(peer = id, ?ended, "outbound connection to another node closed");
+                let Ok(opened) = opened else { continue };
+                let keep = |class| self.keep_class_connected(id, &peer, &address, class);
+                let control = self.run_outbound(id, &peer, &address, TrafficClass::Control, opened);
+                or(control, or(keep(TrafficClass::Log), keep(TrafficClass::Admin))).await;
+                peer.outboxes.iter().for_each(|outbox| drop(outbox.take()));
             }
             refused_attempts = if have_all_refused { refused_attempts.saturating_add(1) } else { 0 };
             if refused_attempts >= 2 {
@@ -268,9 +305,43 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
+    /// Maintains a connection of its own for `class`, once one is needed and allowed. Never returns.
+    async fn keep_class_connected(&self, id: i32, peer: &Peer, address: &str, class: TrafficClass) {
+        let is_due = || peer.has_been_sent_to.get() && self.offer.get().finalized >= Version::V2;
+        loop {
+            self.classes_notify.wait_until(|| is_due().then_some(())).await;
+            let started = self.io.now();
+            match self.open(id, address, class).await {
+                Ok(opened) => self.run_outbound(id, peer, address, class, opened).await,
+                Err(error) => tracing::debug!(peer = id, ?class, %error, "cannot connect to another node"),
+            }
+            self.io.sleep_until(started + RECONNECT_DELAY).await;
+        }
+    }
+
+    /// Sends and receives on an outbound connection until it fails. Messages that are still queued then are dropped,
+    /// because they were addressed to a process that may have exited.
+    async fn run_outbound(
+        &self,
+        id: i32,
+        peer: &Peer,
+        address: &str,
+        class: TrafficClass,
+        (stream, version): (ShutdownOnDrop, Version),
+    ) {
+        let outbox = Rc::new(Outbox::default());
+        outbox.set_version(version);
+        peer.outboxes[class as usize].replace(Some(outbox.clone()));
+        let is_wanted = || peer.addresses.borrow().iter().any(|wanted| wanted == address);
+        let read = self.read(&stream.0, |from| from.node_id == id && is_wanted());
+        let ended = or(outbox.write_to(&self.io, &stream.0, || self.greeting()), read).await;
+        peer.outboxes[class as usize].take();
+        tracing::debug!(peer = id, ?class, ?ended, "outbound connection to another node closed");
+    }
+
     /// Opens a connection for metadata quorum traffic to node `id`, and returns it with its version.
-    async fn open(&self, id: i32, address: &str) -> io::Result<(ShutdownOnDrop, Version)> {
-        let preamble = Preamble { to: id, channel: Channel::Metadata };
+    async fn open(&self, id: i32, address: &str, class: TrafficClass) -> io::Result<(ShutdownOnDrop, Version)> {
+        let preamble = Preamble { to: id, channel: class.channel() };
         let (stream, peer) = connection::open(&self.io, &self.trust, address, self.greeting(), preamble).await?;
         let is_trusted = self.is_cluster_member(peer.sender) || self.identity().cluster_id.is_zero();
         Ok((stream, self.negotiate(&peer, is_trusted)?))
@@ -284,10 +355,11 @@ impl<M: Field + 'static> Peers<M> {
                         stream,
                         address: from.ip(),
                         from: Cell::new(None),
-                        outbox: Outbox::default(),
+                        class: Cell::default(),
+                        outbox: Rc::default(),
                     });
                     self.accepted.borrow_mut().insert(number, accepted.clone());
-                    self.evict_excess(None, max_unidentified);
+                    self.evict_excess(None, TrafficClass::Control, max_unidentified);
                     self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
                     // Evicted connections hold their file descriptors until their tasks exit.
                     while self.accepted.borrow().values().filter(|it| self.node_of(it).is_none()).count()
@@ -306,10 +378,12 @@ impl<M: Field + 'static> Peers<M> {
         accepted.from.get().filter(|from| self.is_cluster_member(*from)).map(|from| from.node_id)
     }
 
-    /// Closes inbound connections from `node` (or from unidentified peers, if `None`) until at most `max` remain.
-    fn evict_excess(&self, node: Option<i32>, max: usize) {
+    /// Closes inbound connections of `class` from `node` (or from unidentified peers, if `None`) until at most `max`
+    /// remain.
+    fn evict_excess(&self, node: Option<i32>, class: TrafficClass, max: usize) {
         let accepted = self.accepted.borrow();
-        let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == node).collect();
+        let mut kept: Vec<_> =
+            accepted.values().filter(|it| self.node_of(it) == node && it.class.get() == class).collect();
         while kept.len() > max {
             // For a known node, always keep the newest connections, because its address may have changed.
             let oldest = if node.is_none() { select_eviction_victim(kept.iter().map(|it| it.address)) } else { None };
@@ -343,20 +417,28 @@ impl<M: Field + 'static> Peers<M> {
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
         let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;
-        if let Channel::Shards(route) = channel {
-            return Ok(ShardPeer { sender, route, version });
-        }
+        let class = match channel {
+            Channel::Shards(route) => return Ok(ShardPeer { sender, route, version }),
+            Channel::Metadata => TrafficClass::Control,
+            Channel::MetadataLog => TrafficClass::Log,
+            Channel::Admin => TrafficClass::Admin,
+        };
+        accepted.class.set(class);
         accepted.outbox.set_version(version);
         let record_sender = |from: Sender| {
             let before = self.node_of(accepted);
             accepted.from.set(Some(from));
             if before != self.node_of(accepted) {
-                self.evict_excess(Some(from.node_id), MAX_CONNECTIONS_PER_PEER);
+                self.evict_excess(Some(from.node_id), class, MAX_CONNECTIONS_PER_PEER);
             }
             true
         };
-        let ended =
-            or(accepted.outbox.write_to(io, stream, || self.greeting()), self.read(stream, record_sender)).await;
+        // The peer may only receive on this connection.
+        if class != TrafficClass::Control {
+            record_sender(sender);
+        }
+        let is_allowed = |from| (class == TrafficClass::Control || from == sender) && record_sender(from);
+        let ended = or(accepted.outbox.write_to(io, stream, || self.greeting()), self.read(stream, is_allowed)).await;
         Err(ended.expect_err(
             "an inter-node connection's read or write loop returned Ok, but must run until the connection fails",
         ))
@@ -381,14 +463,14 @@ impl<M: Field + 'static> Peers<M> {
                     "the connection is addressed to node {to}, which is not this node"
                 )));
             }
-            Channel::Shards(_) if !self.is_cluster_member(from) => {
-                return Err(io::Error::other(
-                    "rejected a broker-to-broker connection because one of the two nodes has not joined a cluster \
-                     yet",
-                ));
+            Channel::Metadata if from.cluster_id.is_zero() => {}
+            Channel::Metadata => self.last_inbound_peer.set(Some(from)),
+            _ if !self.is_cluster_member(from) => {
+                return Err(io::Error::other(format!(
+                    "rejected a connection for {channel:?} because one of the two nodes has not joined a cluster yet"
+                )));
             }
-            Channel::Metadata if !from.cluster_id.is_zero() => self.last_inbound_peer.set(Some(from)),
-            Channel::Metadata | Channel::Shards(_) => {}
+            Channel::Shards(_) | Channel::MetadataLog | Channel::Admin => {}
         }
         stream.write(vec![self.greeting().keep_alive()]).await?;
         Ok((from, channel, version?))

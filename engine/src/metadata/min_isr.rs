@@ -95,6 +95,11 @@ impl MetadataImage {
         (is_unanimous || highest.0 >= if_unset).then_some(highest)
     }
 
+    /// Returns true if a topic may inherit another minimum ISR size in this image than in `other`.
+    pub(crate) fn inherits_other_min_isr_than(&self, other: &MetadataImage) -> bool {
+        setting_names().any(|name| self.broker_min_isr(name) != other.broker_min_isr(name))
+    }
+
     /// Returns true if the cluster still uses the old rules for `min.insync.replicas`, which ignore per-broker and
     /// static values.
     ///

@@ -24,7 +24,7 @@ use crate::controller::node_info::NodeAnnouncement;
 use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, YieldBudget};
-use crate::limits::max_unauthenticated_peers;
+use crate::limits::{MAX_ISR_CHANGES_PER_REQUEST, max_unauthenticated_peers};
 use crate::link::connection::ShardPeer;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
@@ -413,10 +413,11 @@ impl Core {
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.
     pub(super) async fn send_isr_changes(&self, shard: &Shard) {
         loop {
-            let changes = shard.next_isr_changes().await;
-            let reply = self.controller(ControllerRequest::AlterPartitions(changes.clone())).await;
-            let Some(ControllerReply::AlterPartitions(results)) = reply else { return };
-            changes.iter().zip(results).for_each(|((id, change), result)| shard.on_isr_change(*id, change, result));
+            for changes in shard.next_isr_changes().await.chunks(MAX_ISR_CHANGES_PER_REQUEST) {
+                let reply = self.controller(ControllerRequest::AlterPartitions(changes.to_vec())).await;
+                let Some(ControllerReply::AlterPartitions(results)) = reply else { return };
+                changes.iter().zip(results).for_each(|((id, change), result)| shard.on_isr_change(*id, change, result));
+            }
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraf
 use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
+use crate::shard::storage::hung_disks::DiskReports;
 
 use crate::shard::{PublishedImage, Shard};
 
@@ -127,6 +128,7 @@ pub struct ShardRecovery {
     /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
+    pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }
 

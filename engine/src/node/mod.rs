@@ -48,7 +48,7 @@ use crate::controller::MetadataLimits;
 use crate::io::local::Notify;
 use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io, LocalFuture};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, MIN_MEMORY_PER_CORE};
+use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES, MIN_MEMORY_PER_CORE};
 use crate::log::journal::DiskFailure;
 use crate::log::journal::growth::resumed_file_bytes;
 use crate::log::journal::reserve::CopyLimits;
@@ -92,6 +92,9 @@ pub struct NodeConfig {
     /// How many bytes a coordinator's log or the metadata quorum's Raft log may grow before a new snapshot of its state
     /// is written. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
+    /// The bytes of partition records after which a failover continues in another metadata log entry. `None` selects
+    /// the default; tests use small values.
+    pub metadata_entry_bytes: Option<usize>,
     /// Plaintext socket writes of at least this many bytes use zero-copy sends. `None` disables them.
     pub min_zero_copy_bytes: Option<usize>,
     /// The maximum number of small journal writes per second in each directory. `None` for no limit.
@@ -128,6 +131,7 @@ impl NodeConfig {
         MetadataLimits {
             partitions: max_partitions(core_bytes, cores),
             setting_bytes: max_setting_bytes(core_bytes, cores),
+            entry_bytes: self.metadata_entry_bytes.unwrap_or(METADATA_ENTRY_BYTES),
         }
     }
 

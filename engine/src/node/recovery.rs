@@ -15,6 +15,7 @@ use crate::shard::message::owner;
 use crate::shard::replicas::Cluster;
 use crate::shard::storage::JournalDisk;
 use crate::shard::storage::data_dirs::DataDirs;
+use crate::shard::storage::hung_disks::HungDisks;
 use crate::shard::{Shard, ShardStart};
 
 use super::core::{Core, Message, ShardRecovery};
@@ -140,6 +141,7 @@ impl Core {
     async fn adopt_into(&self, start: ShardRecovery, dir: PathBuf) -> io::Result<()> {
         let (io, config) = (&self.0.io, &self.0.config);
         assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
+        let hung_disks = HungDisks::new(io, &config.data_dirs, config.journal_base(io.core()), start.disk_reports);
         let known = start.journal;
         let max_file_bytes = config.max_journal_file_bytes();
         let file_bytes = config.journal_file_bytes(known.as_ref());
@@ -191,7 +193,7 @@ impl Core {
             cluster: start
                 .sender
                 .zip(config.cluster.as_ref())
-                .map(|(own, cluster)| Cluster::new(io, own, cluster.trust.clone(), &config.settings)),
+                .map(|(own, cluster)| Cluster::new(io, own, cluster.trust.clone(), &config.settings, hung_disks)),
             published: self.0.published.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),

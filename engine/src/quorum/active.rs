@@ -246,7 +246,8 @@ impl QuorumController {
         if let Some(request) = due {
             match self.add(&mut draft, &request).await {
                 Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
-                other => tracing::error!(
+                None => self.sessions.on_unfinished(draft.controller.image()),
+                Some(other) => tracing::error!(
                     "the controller failed to fence or unfence brokers: {other:?}. Their status stays unchanged for \
                      now"
                 ),
@@ -254,7 +255,8 @@ impl QuorumController {
         }
         self.process_registrations(&mut draft).await;
         if draft.data.is_empty() && self.maintenance_at.take_if(|at| *at <= now).is_some() {
-            self.add(&mut draft, &ControllerRequest::MaintainPartitions).await;
+            let reply = self.add(&mut draft, &ControllerRequest::MaintainPartitions).await;
+            self.maintenance_at = reply.is_none().then_some(now);
         }
         if self.rebalance_at.is_some_and(|at| at <= now) {
             let before = draft.data.len();
@@ -264,7 +266,10 @@ impl QuorumController {
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
         self.restore_leaders(&mut draft).await;
+        // A failover waits for the entry in flight, so requests do not make an entry larger than they must.
+        let full_at = draft.data.len().saturating_add(self.controller.limits().entry_bytes);
         while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
+            && draft.data.len() <= full_at
             && let Some((from, request)) = self.queued.front()
             && let Some(reply) = self.add(&mut draft, request).await
         {
@@ -291,7 +296,8 @@ impl QuorumController {
         }
     }
 
-    /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata.
+    /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata. Until then the
+    /// broker repeats its request, which also continues a registration that takes several entries.
     async fn process_registrations(&mut self, draft: &mut Draft) {
         for (id, (sender, registration, echo)) in std::mem::take(&mut self.registrations) {
             let reason = match self.sessions.admit(self.io.now(), draft.controller.image(), &registration, echo) {
@@ -309,7 +315,8 @@ impl QuorumController {
     }
 
     /// Handles a request and adds its records to `draft`, the Raft entry being built. Returns `None` if the request
-    /// must wait for the next entry, because this one is full or would get a second voter change.
+    /// must be handled again for the next entry: this one is full, would get a second voter change, or has received
+    /// only a part of the request's change.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
         let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
         let Decision { records, reply, after } =
@@ -319,19 +326,17 @@ impl QuorumController {
             return Some(request.rejected(&too_many_changes()));
         }
         let changes_voters = records.iter().any(|record| matches!(record, MetadataRecord::Voter { .. }));
-        (draft.data.len() + bytes.len() <= MAX_ENTRY_BYTES && !(changes_voters && draft.changes_voters)).then(|| {
-            let affects_roles = |record: &&MetadataRecord| {
-                matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStatus { .. })
-            };
-            records
-                .iter()
-                .filter(affects_roles)
-                .for_each(|record| tracing::debug!(?record, "proposing metadata record"));
-            draft.changes_voters |= changes_voters;
-            draft.data.extend_from_slice(&bytes);
-            draft.controller = after;
-            reply
-        })
+        if draft.data.len() + bytes.len() > MAX_ENTRY_BYTES || (changes_voters && draft.changes_voters) {
+            return None;
+        }
+        let affects_roles = |record: &&MetadataRecord| {
+            matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStatus { .. })
+        };
+        records.iter().filter(affects_roles).for_each(|record| tracing::debug!(?record, "proposing metadata record"));
+        draft.changes_voters |= changes_voters;
+        draft.data.extend_from_slice(&bytes);
+        draft.controller = after;
+        reply
     }
 }
 

@@ -31,9 +31,9 @@ use super::voter::Voter;
 use crate::controller::sessions::Sessions;
 use crate::controller::{Controller, ControllerReply};
 use crate::io::{Instant, Io};
-use crate::link::connection::RECONNECT_DELAY;
+use crate::link::connection::{RECONNECT_DELAY, TrafficClass};
 use crate::link::frame::Sender;
-use crate::link::peers::{AddressBook, Event, Peers};
+use crate::link::peers::{AddressBook, Event, PeerMessage, Peers};
 use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
 /// Maximum idle time between two iterations of the event loop during bootstrap, and while a change is in progress.
@@ -393,7 +393,11 @@ impl<'a> EventLoop<'a> {
             }
             Message::Snapshot(part) => active.receive_snapshot_part(part)?,
             Message::Request(request) if active.term().is_some() => {
-                publisher.on_request(from, request, active).into_iter().for_each(|reply| self.peers.reply(from, reply));
+                // The first copy of a large reply may still be on its way.
+                let cached = publisher.on_request(from, request, active);
+                if let Some(reply) = cached.filter(|reply| !self.peers.has_reply_backlog(from, reply.class())) {
+                    self.peers.reply(from, reply.clone());
+                }
             }
             Message::Voters(offset, addresses) if offset > active.image().offset.max(self.member.hints.borrow().0) => {
                 self.member.hints.replace((offset, addresses));
@@ -539,8 +543,12 @@ impl<'a> EventLoop<'a> {
 
     fn send_to_peers(&self, Components { voter, active, publisher, .. }: &mut Components) {
         active.rejected.drain(..).for_each(|(to, reason)| self.peers.reply(to, Message::NotRegistered(reason)));
-        let metadata =
-            if voter.leads_with(active.image()) { publisher.metadata_to_send(active, voter.log()) } else { Vec::new() };
+        let has_backlog = |to| self.peers.has_reply_backlog(to, TrafficClass::Log);
+        let metadata = if voter.leads_with(active.image()) {
+            publisher.metadata_to_send(active, voter.log(), has_backlog)
+        } else {
+            Vec::new()
+        };
         metadata
             .into_iter()
             .chain(publisher.release(active.image()))

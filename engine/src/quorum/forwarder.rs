@@ -9,9 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::message::ForwardedRequest;
+use super::message::{ForwardedRequest, request_class};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, local};
+use crate::link::connection::TrafficClass;
 use crate::protocol::{ApiError, ErrorCode};
 
 /// Interval at which an unanswered request is resent to the same controller.
@@ -69,11 +70,15 @@ impl Forwarder {
     ///
     /// `published` is the metadata log offset that this node's clients can see. A reply is held back until that offset
     /// includes the change that the request made.
+    ///
+    /// `has_backlog` returns true if the connection to a node is still sending earlier messages of a class. The resend
+    /// interval of a request begins only when that ends.
     pub(super) fn poll(
         &mut self,
         now: Instant,
         controller: Option<ControllerContact>,
         published: i64,
+        has_backlog: impl Fn(i32, TrafficClass) -> bool,
     ) -> Vec<ForwardedRequest> {
         let is_finished = |_: &u64, pending: &mut PendingRequest| {
             let last_contact = controller.map_or(pending.submitted_at, |contact| contact.at.max(pending.submitted_at));
@@ -89,9 +94,15 @@ impl Forwarder {
             };
             reply_to.send(reply.map_or_else(timeout_reply, |(_, reply)| reply));
         }
-        let (Some(ControllerContact { term, .. }), Some(&oldest)) = (controller, self.pending.keys().next()) else {
+        let (Some(ControllerContact { node_id, term, .. }), Some(&oldest)) = (controller, self.pending.keys().next())
+        else {
             return Vec::new();
         };
+        let backlogged =
+            [TrafficClass::Log, TrafficClass::Admin].map(|class| has_backlog(node_id, class).then_some(class));
+        for pending in self.pending.values_mut().filter(|it| backlogged.contains(&Some(request_class(&it.request)))) {
+            pending.sent = pending.sent.map(|(sent_term, _)| (sent_term, now));
+        }
         let is_due = |(_, pending): &(&u64, &mut PendingRequest)| {
             pending.reply.is_none()
                 && pending.sent.is_none_or(|(sent_term, at)| sent_term != term || now.since(at) >= RESEND_INTERVAL)

@@ -26,9 +26,9 @@ use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
 use crate::io::{Instant, Io, Stream};
-use crate::link::connection::{Greeting, ShardPeer};
+use crate::link::connection::{Greeting, ShardPeer, TrafficClass};
 use crate::link::frame::Sender;
-use crate::link::peers::{Event, Peers};
+use crate::link::peers::{Event, PeerMessage, Peers};
 use crate::link::trust::Trust;
 use crate::metadata::brokers::Broker;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
@@ -38,9 +38,9 @@ use crate::version::{Version, VersionOffer};
 /// How often this node checks on its unanswered requests to the controller. Until its broker is registered, it also
 /// sends heartbeats at this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum bytes of messages from other nodes that may wait for the metadata quorum's event loop to read them. Further
-/// messages are dropped, and their senders retransmit them.
-const MAX_UNREAD_BYTES: usize = 32 << 20;
+/// Maximum bytes of messages of one traffic class that may wait for the metadata quorum's event loop to read them.
+/// Further messages of that class are dropped, and their senders retransmit them.
+const MAX_UNREAD_BYTES: usize = 16 << 20;
 const MAX_UNREAD_EVENTS: usize = 10_000;
 /// Maximum number of lease renewals that may wait to take effect. The lease is the time for which the controller
 /// considers this broker alive, and each accepted heartbeat renews it.
@@ -129,7 +129,8 @@ pub struct Member {
 
     pub(super) iteration_started: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
-    unread_bytes: Cell<usize>,
+    /// The bytes and the number of the queued events, by traffic class.
+    unread: [Cell<(usize, usize)>; TrafficClass::COUNT],
     /// Wakes the metadata quorum's event loop when an event has been queued for it.
     pub(super) notify: Notify,
 
@@ -392,8 +393,10 @@ impl Member {
             Event::Refused(_) => 0,
             Event::Stream(peer, stream) => return self.emit(MemberEvent::Stream(peer, stream)),
         };
-        if self.unread_bytes.get() < MAX_UNREAD_BYTES && self.events.borrow().len() < MAX_UNREAD_EVENTS {
-            self.unread_bytes.update(|unread| unread + bytes);
+        let class = if let Event::Message(_, message, _) = &event { message.class() } else { TrafficClass::Control };
+        let (unread_bytes, unread_events) = self.unread[class as usize].get();
+        if unread_bytes < MAX_UNREAD_BYTES && unread_events < MAX_UNREAD_EVENTS {
+            self.unread[class as usize].set((unread_bytes + bytes, unread_events + 1));
             self.events.borrow_mut().push_back(event);
             self.notify.notify();
         }
@@ -444,7 +447,7 @@ impl Member {
     }
 
     pub(super) fn take_events(&self) -> VecDeque<Event<Message>> {
-        self.unread_bytes.set(0);
+        self.unread.iter().for_each(|unread| unread.set((0, 0)));
         self.events.take()
     }
 
@@ -488,8 +491,10 @@ impl Member {
                     heartbeat: is_registered.then_some(heartbeat),
                 };
                 peers.send(voter, Message::NodeHeartbeat(node_heartbeat));
-                if let Some((registration, echo)) = registration.clone().zip(echo) {
-                    peers.send(voter, Message::Register(Box::new(registration), echo));
+                if let Some((registration, echo)) = registration.as_ref().zip(echo)
+                    && !peers.has_send_backlog(voter, TrafficClass::Admin)
+                {
+                    peers.send(voter, Message::Register(Box::new(registration.clone()), echo));
                 }
             }
             let pause = if registration.is_some() { POLL_INTERVAL } else { config.timing.heartbeat };
@@ -500,7 +505,8 @@ impl Member {
     async fn forward(&self, io: &Io, peers: &Peers<Message>) -> io::Result<()> {
         loop {
             let (seen, controller) = (self.forward_notify.generation(), self.controller.get());
-            let requests = self.forwarder.borrow_mut().poll(io.now(), controller, self.published());
+            let has_backlog = |to, class| peers.has_send_backlog(to, class);
+            let requests = self.forwarder.borrow_mut().poll(io.now(), controller, self.published(), has_backlog);
             if let Some(ControllerContact { node_id, .. }) = controller {
                 requests.into_iter().for_each(|request| peers.send(node_id, Message::Request(request)));
             }

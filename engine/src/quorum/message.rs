@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft::eraftpb::MessageType;
 
 use super::bootstrap::{BootstrapRecord, Hello};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::Heartbeat;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::Instant;
+use crate::link::connection::TrafficClass;
 use crate::link::field::{fields, variants};
+use crate::link::peers::PeerMessage;
 use crate::protocol::Uuid;
 
 /// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
@@ -67,6 +70,38 @@ variants!(Message {
     11 => Reply(number, offset, reply),
     12 => Voters(offset, addresses),
 });
+
+impl PeerMessage for Message {
+    fn class(&self) -> TrafficClass {
+        match self {
+            // Empty appends too: Raft would reject one that overtook an earlier append, and then resend the entries.
+            Message::Raft(message, _) if message.get_msg_type() == MessageType::MsgAppend => TrafficClass::Log,
+            Message::Entries(..) | Message::Snapshot(_) => TrafficClass::Log,
+            Message::Request(forwarded) => request_class(&forwarded.request),
+            Message::Reply(_, _, ControllerReply::AlterPartitions(_) | ControllerReply::AllocateProducerIds(_)) => {
+                TrafficClass::Log
+            }
+            // A registration can list every partition of the broker.
+            Message::Reply(..) | Message::Register(..) => TrafficClass::Admin,
+            Message::Hello(_)
+            | Message::Welcome(..)
+            | Message::Raft(..)
+            | Message::NodeHeartbeat(_)
+            | Message::ControllerHeartbeat(_)
+            | Message::NotRegistered(_)
+            | Message::Voters(..) => TrafficClass::Control,
+        }
+    }
+}
+
+/// Returns the class of a forwarded request and of its reply. Producers wait for ISR changes and producer ids, whose
+/// size is limited.
+pub(super) fn request_class(request: &ControllerRequest) -> TrafficClass {
+    match request {
+        ControllerRequest::AlterPartitions(_) | ControllerRequest::AllocateProducerIds { .. } => TrafficClass::Log,
+        _ => TrafficClass::Admin,
+    }
+}
 
 /// A node's periodic report to the voters of its liveness and metadata progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -196,6 +196,7 @@ impl SingleNodeController {
         while let Some(request) = requests.peek() {
             let Decision { records, reply, after } =
                 draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
+            let reply = reply.expect("a single node has no failover and no ELR, so no change takes several entries");
             let bytes = records::encode_all(&records);
             if bytes.len() > MAX_BATCH_BYTES {
                 decided.push((request.rejected(&too_many_changes()), requests.next(), false));

@@ -141,7 +141,7 @@ impl Publisher {
         from: Sender,
         forwarded: ForwardedRequest,
         active: &mut QuorumController,
-    ) -> Option<Message> {
+    ) -> Option<&Message> {
         let it = self.peers.get_mut(&from.incarnation)?;
         it.oldest = it.oldest.max(forwarded.oldest);
         it.requests = it.requests.split_off(&it.oldest);
@@ -149,7 +149,7 @@ impl Publisher {
             it.requests.remove(&forwarded.number);
         }
         if forwarded.number < it.oldest || it.requests.contains_key(&forwarded.number) {
-            return it.requests.get(&forwarded.number)?.clone();
+            return self.peers[&from.incarnation].requests.get(&forwarded.number)?.as_ref();
         }
         it.requests.insert(forwarded.number, None);
         match self.check_voter_change(&forwarded.request, active) {
@@ -278,12 +278,24 @@ impl Publisher {
     ///
     /// A new Raft leader calls this even before it becomes the active controller. To become active it must commit an
     /// entry, which may require a lagging voter to catch up first.
-    pub(super) fn metadata_to_send(&mut self, active: &QuorumController, log: &RaftLog) -> Vec<(Sender, Message)> {
+    ///
+    /// A node for which `has_backlog` returns true gets nothing, because its heartbeat predates data that is still being
+    /// sent.
+    pub(super) fn metadata_to_send(
+        &mut self,
+        active: &QuorumController,
+        log: &RaftLog,
+        has_backlog: impl Fn(Sender) -> bool,
+    ) -> Vec<(Sender, Message)> {
         let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
         self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_CACHE_TTL);
         for it in
             self.peers.values_mut().filter(|it| it.is_ready_for_metadata && it.node_heartbeat.applied < image.offset)
         {
+            if has_backlog(it.sender) {
+                it.is_ready_for_metadata = false;
+                continue;
+            }
             let next = it.node_heartbeat.applied.max(0) as u64 + 1;
             let voter = image.voters.get(&it.sender.node_id);
             let message = if next <= log.base_index() {

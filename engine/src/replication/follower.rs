@@ -181,6 +181,12 @@ impl Follower {
         }
         (self.acknowledged.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
     }
+
+    /// Forgets the last acknowledgement, so that the next one is sent even if it is the same. Returns the round in which
+    /// the leader counts on this follower, or `None` if nothing has been acknowledged since the last call.
+    pub(super) fn retract(&mut self) -> Option<u32> {
+        self.acknowledged.take().map(|_| self.round)
+    }
 }
 
 fn accept(append: &Append, log: LogView<'_>) -> Step {

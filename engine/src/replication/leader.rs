@@ -224,6 +224,10 @@ impl Leader {
         self.in_maximal_isr().map(|follower| follower.peer.broker).chain([self.own.broker])
     }
 
+    pub(super) fn has_follower_in_isr(&self) -> bool {
+        self.in_isr().next().is_some()
+    }
+
     pub(super) fn has_enough_replicas(&self) -> bool {
         if planted!(HwUnderMinIsr) {
             return true;
@@ -430,13 +434,20 @@ impl Leader {
     }
 
     /// Queues a request for the controller to move leadership to a healthy in-sync follower, if the leader's own disk
-    /// is slow or rejects writes. Returns true if a request was queued.
+    /// hangs, is slow or rejects writes. Returns true if a request was queued.
     ///
     /// See rule R24 in `engine/docs/replication.md`.
-    pub(super) fn request_handover(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) -> bool {
+    pub(super) fn request_handover(
+        &mut self,
+        now: Instant,
+        is_disk_hung: bool,
+        log: LogView<'_>,
+        timeouts: ReplicationTimeouts,
+    ) -> bool {
         let has_storage_error =
             self.storage_errors.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= timeouts.retry);
-        let is_due = (has_storage_error || self.lag.is_lagging(now, timeouts)) && self.no_handover_until <= Some(now);
+        let is_failing = is_disk_hung || has_storage_error || self.lag.is_lagging(now, timeouts);
+        let is_due = is_failing && self.no_handover_until <= Some(now);
         let is_fit = |it: &&Progress| {
             !it.is_fenced
                 && !it.has_storage_error
@@ -593,7 +604,7 @@ mod tests {
                 [first, first + Duration::from_secs(rejects_for)]
                     .into_iter()
                     .for_each(|at| leader.on_storage_error(at, log));
-                assert_eq!(leader.request_handover(first + Duration::from_secs(3), log, timeouts), hands_over);
+                assert_eq!(leader.request_handover(first + Duration::from_secs(3), false, log, timeouts), hands_over);
             });
         }
     }

@@ -129,6 +129,8 @@ pub struct Replica {
     /// The number of times that this replica has asked to resign leadership because of a slow or failing disk. Used
     /// for backoff between such requests. Reset when it appends records as leader.
     handovers: u32,
+    /// True while the disk that this replica needs completes no writes.
+    is_disk_hung: bool,
 }
 
 #[derive(Debug)]
@@ -154,6 +156,7 @@ impl Replica {
             is_unelectable: false,
             deposed: Vec::new(),
             handovers: 0,
+            is_disk_hung: false,
         }
     }
 
@@ -211,6 +214,18 @@ impl Replica {
             }
             self.committed = StoredWatermark { high_watermark, unclean_epoch };
         }
+    }
+
+    /// Sets whether the disk that this replica needs has stopped completing writes, even if none of them is for this
+    /// partition. While it has, a leader hands over to an in-sync follower if there is one, and a follower reports a
+    /// storage error. The follower thereby leaves the ISR, so leadership cannot return to it.
+    pub fn set_disk_hung(&mut self, is_hung: bool) {
+        self.is_disk_hung = is_hung;
+    }
+
+    /// Returns the value last passed to [`Replica::set_disk_hung`].
+    pub fn is_disk_hung(&self) -> bool {
+        self.is_disk_hung
     }
 
     /// Returns the highest leader epoch that this replica knows. A leader writes it into the batches that it appends
@@ -302,7 +317,9 @@ impl Replica {
     /// Returns true if this leader must be polled on a periodic timer tick, because it has data to send to followers or
     /// may need to change the ISR.
     pub fn needs_tick(&self, log: LogView<'_>) -> bool {
-        self.as_leader().is_some_and(|leader| leader.needs_tick(self.committed.high_watermark, log))
+        self.as_leader().is_some_and(|leader| {
+            leader.needs_tick(self.committed.high_watermark, log) || self.is_disk_hung && leader.has_follower_in_isr()
+        })
     }
 
     /// Handles an advance of the local durable end offset, which may advance the high watermark.
@@ -382,7 +399,7 @@ impl Replica {
         // Back off exponentially. If all disks are full, leadership would otherwise rotate forever.
         let backoff = timeouts.lag * ((1 << self.handovers.min(MAX_HANDOVER_BACKOFF_SHIFT)) - 1);
         leader.no_handover_until.get_or_insert(now + backoff);
-        if leader.request_handover(now, log, timeouts) {
+        if leader.request_handover(now, self.is_disk_hung, log, timeouts) {
             self.handovers = if log.end > leader.epoch_start { 1 } else { self.handovers + 1 };
             leader.no_handover_until = Some(now + timeouts.lag);
         }
@@ -445,6 +462,9 @@ impl Replica {
             follower.leader, leader,
             "two brokers claim to lead a partition in the same leader epoch (model rule: replication S8)"
         );
+        if self.is_disk_hung {
+            return Step::Respond(append.rejected(message::AppendError::Storage));
+        }
         let mut may_differ = follower.may_differ_in_holes(append, log);
         if planted!(HolesKeptAcrossUnclean) {
             may_differ = false;
@@ -495,10 +515,14 @@ impl Replica {
         }
     }
 
-    /// Returns the leader's broker id and a message that tells it which offsets this follower has stored durably.
-    /// Returns `None` if there is nothing new to report. Call it after appends and after flushes.
+    /// Returns the leader's broker id and a message that tells it which offsets this follower has stored durably,
+    /// or that its disk hangs. Returns `None` if there is nothing new to report. Call it after appends and after flushes.
     pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, AppendResponse)> {
         let Role::Follower(follower) = &mut self.role else { return None };
+        if self.is_disk_hung {
+            let rejection = AppendResponse::Rejected((self.epoch, follower.retract()?), message::AppendError::Storage);
+            return Some((follower.leader, rejection));
+        }
         let (start, end) = follower.acknowledge(log)?;
         Some((follower.leader, AppendResponse::Durable(self.epoch, start, end)))
     }

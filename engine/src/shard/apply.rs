@@ -89,7 +89,7 @@ impl Shard {
                 self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
             }
         }
-        if affects_all_roles {
+        if affects_all_roles || self.cluster.is_some() && image.inherits_other_min_isr_than(&before) {
             self.update_all_roles(image).await;
         }
         Ok(())

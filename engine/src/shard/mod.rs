@@ -327,6 +327,7 @@ impl Shard {
         if self.cluster.is_some() {
             self.init_roles();
             io.spawn(Class::Replication, self.clone().run_leader_ticks());
+            io.spawn(Class::Replication, self.clone().watch_disks());
             io.spawn(Class::Replication, self.repairs.clone().run_repairs());
         }
         let image = self.context.image();

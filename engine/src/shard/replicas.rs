@@ -23,9 +23,11 @@ use std::time::Duration;
 use super::Shard;
 use super::message::owner;
 use super::partition::Partition;
+use super::storage::hung_disks::HungDisks;
 use crate::controller::sessions::SessionTiming;
 use crate::io::local::Notify;
 use crate::io::{Instant, Io, RateLimiter, YieldBudget};
+use crate::limits::JOURNAL_FILES;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::{CompactionBounds, Log, PartitionId};
@@ -71,6 +73,7 @@ pub(crate) struct Cluster {
     /// Rate limiter that enforces `leader.replication.throttled.rate` on the data sent to throttled followers.
     throttled: Cell<RateLimiter>,
     throttled_replicas: RefCell<ThrottledReplicas>,
+    hung_disks: HungDisks,
 }
 
 /// Tracks this broker's lease: the period after contact with other nodes in which it can be sure that it still leads
@@ -104,7 +107,7 @@ pub(super) struct Replicated {
 }
 
 impl Cluster {
-    pub(crate) fn new(io: &Io, own: Sender, trust: Trust, settings: &Settings) -> Cluster {
+    pub(crate) fn new(io: &Io, own: Sender, trust: Trust, settings: &Settings, hung_disks: HungDisks) -> Cluster {
         let timing = SessionTiming::from_settings(settings);
         let lag_ms = settings.static_configs.get("replica.lag.time.max.ms").and_then(|ms| ms.trim().parse().ok());
         let defaults = ReplicationTimeouts::default();
@@ -124,6 +127,7 @@ impl Cluster {
             isr_notify: Notify::default(),
             throttled: Cell::default(),
             throttled_replicas: RefCell::default(),
+            hung_disks,
         }
     }
 
@@ -235,8 +239,10 @@ impl Shard {
         };
         let (state, own, log) = (&topic.partitions[id.partition as usize], cluster.own.node_id, partition.log.borrow());
         let epoch_before = partition.replicated.as_ref().map(|replicated| replicated.replica.epoch());
+        let is_disk_hung = cluster.hung_disks.affects(partition.data_dir());
         let replicated = partition.replicated.get_or_insert_with(|| {
-            let replica = Replica::new(incarnation_of(cluster.own), log.stored_watermark(), view(&log));
+            let mut replica = Replica::new(incarnation_of(cluster.own), log.stored_watermark(), view(&log));
+            replica.set_disk_hung(is_disk_hung);
             let lease_state = cluster.lease_state.clone();
             Box::new(Replicated {
                 replica,
@@ -328,6 +334,22 @@ impl Shard {
     pub(super) fn report_disk_problem(&self, id: PartitionId) {
         if self.with_replica(id, |it, log| it.replica.on_storage_error(self.context.io.now(), log)).is_some() {
             self.cluster().schedule_tick(id);
+        }
+    }
+
+    /// Task that tells all affected replicas when a disk begins or ceases to hang. Never returns.
+    pub(super) async fn watch_disks(self: Rc<Shard>) {
+        let (cluster, yield_budget) = (self.cluster(), YieldBudget::new(&self.context.io));
+        let is_full = || self.context.journal.files_in_use() >= JOURNAL_FILES || !self.store.tails.has_memory();
+        loop {
+            // Keep-alives use the same interval, so the checks add no wake-ups.
+            cluster.hung_disks.changed(cluster.timing.heartbeat, cluster.timeouts.lag, is_full).await;
+            let ids: Vec<_> = self.context.partitions.borrow().keys().copied().collect();
+            let update = |id| {
+                let is_hung = self.context.with_data_dir(id, |dir| cluster.hung_disks.affects(dir))?;
+                self.with_replica(id, |it, _| it.replica.set_disk_hung(is_hung))
+            };
+            yield_budget.map(ids, update).await;
         }
     }
 
@@ -427,7 +449,8 @@ impl Shard {
         let cluster = self.cluster();
         let lease_expired = self.with_replica(id, |replicated, log| {
             if let Some(change) = replicated.replica.isr_change(self.context.io.now(), log, cluster.timeouts) {
-                if let Some(successor) = change.successor() {
+                // A hung disk is logged once, and not for each of its partitions.
+                if let Some(successor) = change.successor().filter(|_| !replicated.replica.is_disk_hung()) {
                     tracing::warn!(
                         partition = %self.context.partition_name(id),
                         successor,

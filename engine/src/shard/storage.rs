@@ -2,7 +2,7 @@
 //!
 //! - [`housekeeping`] writes records to their segment files after they have been stored in the journal (write-ahead
 //!   log). It also writes checkpoints.
-//! - [`disk_errors`] decides how to react to an I/O error.
+//! - [`disk_errors`] decides how to react to an I/O error, and [`hung_disks`] detects a disk that does not respond.
 //! - [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
 
 pub(super) mod adopt;
@@ -11,6 +11,7 @@ pub(super) mod dirty_logs;
 pub(super) mod disk_errors;
 pub(super) mod disk_quota;
 pub(crate) mod housekeeping;
+pub(crate) mod hung_disks;
 pub(crate) mod journal_bypass;
 pub(crate) mod max_disk;
 pub(crate) mod removal;

@@ -12,12 +12,15 @@ use engine::controller::sessions::SessionTiming;
 use engine::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic};
 use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
+use engine::limits::METADATA_ENTRY_BYTES;
 use engine::link::frame::Sender;
 use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
 use engine::metadata::{MetadataImage, Settings};
 use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
 use engine::quorum::unsafe_recovery;
+
+mod load;
 
 use crate::rng::Rng;
 use crate::{encode_frame, failing_seeds, ms, seeds};
@@ -45,6 +48,7 @@ struct Cluster {
     created: Rc<RefCell<BTreeMap<String, Uuid>>>,
     blocks: Rc<RefCell<BTreeSet<i64>>>,
     request_count: u64,
+    entry_bytes: usize,
 }
 
 impl Cluster {
@@ -69,6 +73,7 @@ impl Cluster {
             created: Rc::default(),
             blocks: Rc::default(),
             request_count: 0,
+            entry_bytes: METADATA_ENTRY_BYTES,
         }
     }
 
@@ -92,7 +97,7 @@ impl Cluster {
             trust: Default::default(),
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the default settings are valid"),
             timing: SessionTiming::default(),
-            limits: MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX },
+            limits: MetadataLimits { entry_bytes: self.entry_bytes, ..MetadataLimits::NONE },
             max_unauthenticated: 64,
             snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
         };
@@ -264,6 +269,7 @@ fn run_and_count(seed: u64) -> (usize, u64) {
     let mut rng = Rng::new(seed);
     let count = if seed % 4 == 3 { 5 } else { 3 };
     let mut cluster = Cluster::new(seed, count, Faults::swarm(seed, false));
+    cluster.entry_bytes = [METADATA_ENTRY_BYTES, 500, 2_000][seed as usize / 4 % 3];
     let changes_voters = seed % 3 == 1;
     cluster.listed = if changes_voters { 1 + rng.below(3) as usize } else { count };
     for _ in 0..120 {
@@ -310,6 +316,8 @@ fn run_and_count(seed: u64) -> (usize, u64) {
         cluster.run_for(ms(3_000));
     }
     cluster.wait_for("all nodes to recover", ms(30_000), Cluster::is_healthy);
+    // The last broker to be unfenced may need further entries for its partitions.
+    cluster.run_for(ms(1_000));
     let image = cluster.nodes[0].member.image();
     cluster.assert_acknowledged_changes_kept(&image);
     assert!(
@@ -423,8 +431,8 @@ fn idle_quorum_does_not_poll() {
     let before = cluster.world.steps();
     cluster.world.run_for(crate::ms(10_000));
     let steps = (cluster.world.steps() - before) / 10;
-    // Ticks and heartbeats take about 1,000 steps. Polling every 10 ms would add over 200 timers alone.
-    assert!(steps < 1_150, "the idle cluster took {steps} simulation steps per second");
+    // Ticks, heartbeats and keep-alives take about 1,200 steps. Polling every 10 ms would add over 200 timers alone.
+    assert!(steps < 1_350, "the idle cluster took {steps} simulation steps per second");
 }
 
 #[test]

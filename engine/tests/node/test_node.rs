@@ -42,6 +42,7 @@ impl TestNode {
             accept_loss: false,
             journal_bypass: BypassPolicy::Off,
             snapshot_after_bytes: None,
+            metadata_entry_bytes: None,
             journal_iops: None,
             min_zero_copy_bytes: None,
             descriptors: None,

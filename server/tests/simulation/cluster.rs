@@ -257,6 +257,8 @@ impl Broker {
             accept_loss,
             journal_bypass: options.journal_bypass,
             snapshot_after_bytes: options.snapshot_after_bytes,
+            // Three seeds in five split every failover, after one partition or after three.
+            metadata_entry_bytes: [None, None, Some(1), Some(1), Some(250)][self.world.seed() as usize % 5],
             journal_iops: std::num::NonZeroU32::new(2_000).filter(|_| self.world.seed() % 11 == 10),
             min_zero_copy_bytes: self.world.min_zero_copy_bytes(),
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),

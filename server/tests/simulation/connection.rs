@@ -43,7 +43,7 @@ pub(crate) struct ResponseFrame {
 impl ResponseFrame {
     /// Decodes the body. Panics if it is malformed or has trailing bytes.
     pub(crate) fn message<'a, M: Message<'a>>(&'a self) -> M {
-        let mut decoder = Decoder::new(&self.frame[self.body..]);
+        let mut decoder = Decoder::with_max_elements(&self.frame[self.body..], usize::MAX);
         let message = M::decode(&mut decoder, self.version).expect("the response decodes");
         decoder.finish().expect("the response has no trailing bytes");
         message

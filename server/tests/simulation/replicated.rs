@@ -20,6 +20,7 @@ mod stalls;
 pub(crate) mod unsafe_recovery;
 mod versions;
 mod voters;
+mod wide;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -17,6 +17,7 @@ const BASE: Cfg = Cfg {
     park_acks: false,
     together: true,
     pending: false,
+    split: false,
     alters: false,
     cold: false,
     unclean: false,
@@ -56,6 +57,10 @@ const UNCLEAN: Cfg = Cfg { replicas: 2, isr: 0b01, min: 1, epochs: 3, pepochs: 4
 const HOLE: Cfg = Cfg { replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, corruptions: 1, ..BASE };
 /// ISR removals may stay pending until another member echoes (R23).
 const PENDING: Cfg = Cfg { pending: true, lag: 2, ..OUT };
+/// A change may take several entries, with a change of controller between them (R25).
+const SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, ..PENDING };
+/// Like `COLD_ALL`, with changes that take several entries.
+const COLD_SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL };
 /// Two appends that compete for offset 0 in two epochs.
 const RIVAL: Cfg = Cfg { log: 1, appends: 2, epochs: 2, pepochs: 2, ..BASE };
 
@@ -76,6 +81,10 @@ pub fn correct() -> Vec<Cfg> {
         },
         Cfg { lag: 3, name: "quick-rf3-min2-out", ..OUT },
         Cfg { name: "quick-rf3-pending", isr: 0b111, ..PENDING },
+        Cfg { name: "quick-rf2-split-crash", appends: 2, reboots: 1, ..SPLIT },
+        Cfg { name: "quick-rf2-split-loss", min: 2, losses: 1, ..SPLIT },
+        Cfg { name: "quick-rf2-split-min", set_min: true, appends: 2, ..SPLIT },
+        Cfg { name: "quick-rf2-split-unclean", unclean: true, min: 2, epochs: 4, pepochs: 5, ..SPLIT },
         Cfg { name: "quick-rf2-unclean", ..UNCLEAN },
         Cfg { name: "quick-rf2-hole", log: 1, appends: 2, ..HOLE },
     ];
@@ -148,6 +157,8 @@ pub fn correct() -> Vec<Cfg> {
         Cfg { name: "pending-rf3-out", ..PENDING },
         Cfg { name: "pending-rf3-out-crash", reboots: 1, lag: 1, ..PENDING },
         Cfg { name: "pending-rf3-rival", isr: 0b111, min: 1, appends: 2, pepochs: 3, ..PENDING },
+        Cfg { name: "split-rf3", replicas: 3, isr: 0b111, min: 2, lag: 1, ..SPLIT },
+        Cfg { name: "split-rf3-min", replicas: 3, set_min: true, epochs: 2, pepochs: 3, ..SPLIT },
         Cfg { name: "rf2-unclean-crash", reboots: 1, ..UNCLEAN },
         Cfg { name: "rf2-unclean-loss", log: 1, losses: 1, ..UNCLEAN },
         Cfg { name: "rf2-unclean-parked", log: 1, parked: 1, park_acks: true, ..UNCLEAN },
@@ -242,6 +253,21 @@ pub fn correct() -> Vec<Cfg> {
             ..BASE
         },
         Cfg {
+            name: "rf3-deep-split",
+            pending: true,
+            split: true,
+            set_min: true,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
             name: "rf3-deep-unclean",
             min: 1,
             unclean: true,
@@ -294,6 +320,19 @@ pub fn liveness_runs() -> Vec<Cfg> {
         Cfg { name: "live-all-rf2-loss", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, losses: 1, ..COLD_ALL },
         Cfg { name: "live-all-rf3-min1", prefix: ON_ALL, epochs: 2, pepochs: 3, lag: 1, ..COLD_ALL },
         Cfg { name: "live-all-rf3-crash", prefix: ON_ALL, epochs: 2, pepochs: 3, lag: 1, reboots: 1, ..COLD_ALL },
+        Cfg { name: "live-split-rf2-min1", ..COLD_SPLIT },
+        Cfg { name: "live-split-rf2-min2", min: 2, ..COLD_SPLIT },
+        Cfg { name: "live-split-rf2-loss", losses: 1, lag: 1, ..COLD_SPLIT },
+        Cfg {
+            name: "live-split-rf3",
+            replicas: 3,
+            isr: 0b111,
+            prefix: ON_ALL,
+            epochs: 2,
+            pepochs: 3,
+            lag: 1,
+            ..COLD_SPLIT
+        },
         Cfg { name: "more-rf2-min1", replicas: 2, isr: 0b11, epochs: 4, pepochs: 6, ..COLD_ALL },
         Cfg { name: "more-rf2-min2", replicas: 2, isr: 0b11, min: 2, epochs: 4, pepochs: 6, ..COLD_ALL },
         Cfg { name: "more-rf2-crash", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, reboots: 1, ..COLD_ALL },
@@ -305,6 +344,9 @@ pub fn liveness_runs() -> Vec<Cfg> {
         with(bug::ALTER_PENDING, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
         with(bug::REGISTER_PENDING, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
         with(bug::IN_FLIGHT_STRICT, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
+        with(bug::FORGETS_FAILOVER, COLD_SPLIT),
+        with(bug::RESUMES_IF_FENCED, COLD_SPLIT),
+        with(bug::ALTER_OVERDUE, COLD_SPLIT),
         with(bug::REGISTER_FIRST, Cfg { replicas: 2, isr: 0b11, ..COLD }),
         with(bug::FENCE_SINGLY, Cfg { replicas: 2, isr: 0b11, ..COLD }),
         with(bug::HOLE_YIELDS, Cfg { liveness: true, cold: true, log: 1, appends: 1, ..HOLE }),
@@ -420,5 +462,9 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::ACK_PAST_HOLE, Cfg { log: 1, ..HOLE }),
         with(bug::HW_SKIPS_PENDING, Cfg { min: 1, pending: true, ..rf2 }),
         with(bug::KEEPS_PENDING, Cfg { min: 1, pending: true, losses: 1, ..rf2 }),
+        with(bug::REGISTER_AS_LEADER, Cfg { appends: 2, reboots: 1, ..SPLIT }),
+        with(bug::UNCLEAN_LEADERLESS, Cfg { unclean: true, isr: 0b01, ..SPLIT }),
+        with(bug::REVOKE_LATE, Cfg { losses: 1, ..SPLIT }),
+        with(bug::ELR_LATE, Cfg { set_min: true, min: 2, ..SPLIT }),
     ]
 }

@@ -53,6 +53,9 @@ pub fn heals(m: &Model, start: &State, back: Mask) -> bool {
                 go(&mut s, Act::Fence { broker: i, choice: 0 });
             }
         }
+        if s.unfinished {
+            go(&mut s, Act::Resume { choice: 0 });
+        }
         for by in (0..N as u8).filter(|&b| has(back, b as usize)) {
             go(&mut s, Act::Settle { by });
         }

@@ -41,7 +41,8 @@
 //!   R13. A replica with an empty or older disk, or whose log end is unproven, is no longer electable, even if it was
 //!   the last one. With an empty ISR, the partition is offline until R22.
 //! - **R15** The ELR is empty when the ISR has at least the effective min members. Otherwise it is the old ISR and ELR,
-//!   minus the new ISR and lost disks. It is updated in the same record as any change of ISR, replicas or min.
+//!   minus the new ISR and lost disks. It is updated in the same record as any change of ISR or replicas, and no later
+//!   than a change of the min (R25).
 //! - **R16** The controller elects an unfenced ISR member. If there is none, it elects an unfenced ELR member, which
 //!   becomes the whole ISR while the old ISR moves to the ELR. A leader change, including to no leader, bumps the
 //!   leader epoch; every change bumps the partition epoch. Shrinks and removals need no leader epoch bump.
@@ -53,7 +54,8 @@
 //! - **R19** (Not modelled.) The log start offset never exceeds the HW. A follower whose log ends below the leader's
 //!   log start durably restarts there; it is not electable.
 //! - **R20** Before an entry removes a due broker from the ISR, another unfenced ISR member must echo (R23). If none
-//!   does within a lease, that entry fences them all, and R13 keeps them in the ISR.
+//!   does within a lease, they are all fenced, and R13 keeps them in the ISR. An echo counts for all entries of a
+//!   failover (R25), but only for the controller that received it.
 //! - **R21** A *hole* is an unreadable range in a log whose end is proven; its epochs are known from the epoch list. A
 //!   hole does not by itself make a replica non-electable. A follower acknowledges only up to its first hole. A hole is
 //!   never sent or read, and matches by epoch only. A leader counts its own end past its holes.
@@ -65,11 +67,18 @@
 //!   that responds to a message the controller sent after that. An entry may fence a due broker and leave it in the
 //!   ISR. An ISR with both fenced and unfenced members is *pending*: the leader (fenced or not) and epochs stay, the HW
 //!   waits for the whole ISR, AlterPartition is rejected, and unfencing and registration of the fenced members wait.
-//!   Elections continue. The ISR *settles* in one of two ways. (a) An unfenced member echoes: the fenced members leave,
-//!   and it leads if the leader left. (b) All others become due: the entry for the last one, which may be its
-//!   registration, fences all, and all stay.
+//!   Elections continue. The ISR *settles* in one of two ways. (a) An unfenced member echoes: in that entry or a later
+//!   one, the fenced members leave, and it leads if there is no other leader. (b) All others become due: the entry for
+//!   the last one, which may be its registration, fences all, and all stay.
 //! - **R24** A leader that cannot write may request, in place of an AlterPartition and under the same conditions, that
 //!   another unfenced ISR member lead. This is the election of R16, which the model allows at any time.
+//! - **R25** A change may take several entries, and other changes or a new controller may come between them.
+//!   (a) Fencing and unfencing commit the broker's status *first*. Until a partition's record follows, its ISR may be
+//!   pending (R23) or its election *overdue*: it has a leader although the whole ISR is fenced, or none although an
+//!   electable replica is unfenced. While a fenced broker is the leader, AlterPartition is rejected, and its
+//!   registration and unfencing wait. Every new controller looks for overdue elections. (b) A registration and a lower
+//!   min are committed *last*, no earlier than the entries that make replicas non-electable for them. A new min bumps
+//!   the partition epoch only if it changes the ELR.
 //!
 //! The `properties` module defines S1 to S11 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
 //! majority, is modelled but not implemented.
@@ -77,8 +86,9 @@
 //! # Limitations
 //!
 //! The model does not cover: more than three replicas; the log start offset, retention and compaction; several batches
-//! per message; the metadata quorum; a registration delayed past a newer one; pending removals during a reassignment or
-//! a change of the min; several partitions per broker; two unclean elections; a hole found while the broker runs.
+//! per message; the metadata quorum; a registration delayed past a newer one; pending removals during a reassignment;
+//! several partitions per broker, except as entries that skip this partition; the delay between an echo and the entry
+//! that relies on it; two unclean elections; a hole found while the broker runs.
 
 mod configs;
 mod heal;
@@ -129,7 +139,7 @@ impl Run for Model {
         self.cfg.bugs & !bug::HOT_COPY != 0
     }
     fn size(&self) -> Size {
-        const QUICK: [&str; 3] = ["live-rf2-unclean", "live-all-rf2-min1", "live-all-rf3-min1"];
+        const QUICK: [&str; 4] = ["live-rf2-unclean", "live-split-rf3", "live-all-rf2-min1", "live-all-rf3-min1"];
         const LONG: u64 = bug::EXPAND_BEHIND_START | bug::OFFSET_ONLY | bug::NO_INCARNATION_ALTER | bug::ACK_PAST_HOLE;
         match self.cfg.name {
             _ if self.cfg.q => Size::Endless,
@@ -217,6 +227,8 @@ pub fn random(model: Model, seconds: u64) -> bool {
                         | Act::SetMin(_)
                         | Act::RequestShrink { .. }
                         | Act::FenceTogether
+                        | Act::FenceOnly(_)
+                        | Act::ClearElr
                         | Act::Unclean(_)
                         | Act::Corrupt { .. }
                 );

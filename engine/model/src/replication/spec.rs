@@ -90,6 +90,13 @@ pub mod bug {
              loss, before any broker is due";
         48 HW_SKIPS_PENDING "hw-skips-pending" "the leader does not wait for a fenced member whose removal is pending";
         49 KEEPS_PENDING "registration-keeps-pending" "a broker with an empty disk registers while its removal is pending, and stays electable";
+        50 FORGETS_FAILOVER "controller-forgets-failover" "liveness: a new controller does not look for the elections that its predecessor left undone";
+        51 RESUMES_IF_FENCED "resume-only-if-fenced" "liveness: a new controller looks for overdue elections only if a broker is fenced";
+        52 REGISTER_AS_LEADER "register-while-leader" "a fenced broker registers while the partition still names it as leader";
+        53 ALTER_OVERDUE "alter-by-fenced-leader" "liveness: AlterPartition is accepted from a fenced leader whose whole ISR is fenced";
+        54 UNCLEAN_LEADERLESS "unclean-if-leaderless" "an unclean election is allowed whenever there is no leader, even if a clean one is overdue";
+        55 REVOKE_LATE "register-before-revoke" "a registration is committed first, and the lost disk stays electable until a later entry";
+        56 ELR_LATE "min-before-elr" "a lower min.insync.replicas is committed first, and the ELR is cleared in a later entry";
         41 ACK_PAST_HOLE "ack-past-hole" "a follower acknowledges its durable end past a hole";
         26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
     }
@@ -112,6 +119,7 @@ pub struct Cfg {
     pub park_acks: bool,
     pub together: bool,         // the controller may fence the whole ISR in one entry
     pub pending: bool,          // a fence entry may leave the ISR for a later entry to settle
+    pub split: bool,            // a change may take several entries (R25); needs `pending`
     pub alters: bool,           // only AlterPartition is parked, shrinks too
     pub cold: bool,             // all brokers may lose power, and some never return
     pub unclean: bool,          // one unclean election
@@ -151,6 +159,20 @@ impl Meta {
     /// Returns true if the ISR has both fenced and unfenced members, so that a removal is pending (R23).
     pub fn pending(&self) -> bool {
         self.isr & self.fenced != 0 && self.isr & !self.fenced != 0
+    }
+
+    /// Returns true if the fenced broker `b` must wait for a later entry before it is unfenced or registered: its
+    /// removal is pending (R23), or it is still the leader (R25).
+    pub fn holds(&self, b: usize) -> bool {
+        has(self.fenced & self.isr, b) && (self.pending() || self.leader == b as u8)
+    }
+
+    /// Returns true if the leader does not yet reflect which brokers are fenced (R25).
+    pub fn election_is_overdue(&self) -> bool {
+        match self.leader {
+            NONE => (self.isr | self.elr) & !self.fenced != 0,
+            _ => self.isr & !self.fenced == 0,
+        }
     }
 }
 
@@ -209,6 +231,9 @@ pub struct State {
     pub dead: Mask,       // brokers that never return after the power loss
     pub due: bool,        // an ISR removal has become due since the power loss
     pub cold: Mask,       // returning brokers that were electable and had their disks at the power loss
+    // The active controller's memory, which a new controller does not inherit.
+    pub unfinished: bool, // the controller knows that a later entry must look at this partition
+    pub unrevoked: Mask,  // planted bug only: registered brokers that are still electable with a lost disk
     // Ghost state: records acknowledged with acks=all or exposed to consumers, and the epoch that first committed each.
     pub committed: [Record; L],
     pub committed_len: u8,
@@ -260,6 +285,12 @@ pub enum Act {
     FenceTogether,
     FencePending(u8),
     Settle { by: u8 },
+    FenceOnly(u8),
+    UnfenceOnly(u8),
+    Resume { choice: u8 },
+    Revoke(u8),
+    ClearElr,
+    NewController,
     PowerLoss { dead: Mask },
     Unclean(u8),
     Corrupt { broker: u8, at: u8 },
@@ -304,6 +335,8 @@ impl Model {
             dead: 0,
             due: false,
             cold: 0,
+            unfinished: false,
+            unrevoked: 0,
             committed: [0; L],
             committed_len: 0,
             committed_epoch: [0; L],
@@ -452,6 +485,9 @@ impl Model {
                 }
                 if !has(cur.fenced, b) {
                     self.pending_moves(cur, b, out);
+                } else if c.split {
+                    out.extend((cur.incarnation[b] == r.incarnation).then_some(Act::UnfenceOnly(i)));
+                    out.extend(r.lost.then_some(Act::Revoke(i)));
                 }
                 if c.elect && has(cur.isr, b) && !has(cur.fenced, b) && cur.leader != i && cur.leader != NONE && !c.q {
                     out.push(Act::Elect(i));
@@ -476,6 +512,15 @@ impl Model {
                 out.push(Act::PowerLoss { dead });
             }
         }
+        if s.unfinished {
+            out.extend((0..2).map(|choice| Act::Resume { choice }));
+        }
+        if s.unfinished || s.unrevoked != 0 {
+            out.push(Act::NewController);
+        }
+        if c.set_min && c.split && cur.elr != 0 {
+            out.push(Act::ClearElr);
+        }
         if c.set_min {
             out.push(Act::SetMin(if cur.min == 1 { 2 } else { 1 }));
         }
@@ -492,6 +537,9 @@ impl Model {
             out.push(Act::FencePending(b as u8));
             if cur.pending() {
                 out.push(Act::Settle { by: b as u8 });
+            }
+            if self.cfg.split && cur.isr & !cur.fenced == bit(b) {
+                out.push(Act::FenceOnly(b as u8)); // with another unfenced member, this is `FencePending`
             }
         }
     }
@@ -570,6 +618,21 @@ impl Model {
             }
             Act::FencePending(b) => self.fence_pending(&mut s, b as usize),
             Act::Settle { by } => self.settle(&mut s, by as usize),
+            Act::FenceOnly(b) => {
+                s.due |= s.power_lost;
+                self.change_status_only(&mut s, b as usize)
+            }
+            Act::UnfenceOnly(b) => !s.current().holds(b as usize) && self.change_status_only(&mut s, b as usize),
+            Act::Resume { choice } => {
+                let m = *s.current();
+                self.commit(&mut s, m, 0, choice, false)
+            }
+            Act::Revoke(b) => self.revoke(&mut s, b as usize),
+            Act::ClearElr => {
+                let m = *s.current();
+                self.commit(&mut s, m, m.elr, 0, false)
+            }
+            Act::NewController => self.change_controller(&mut s),
             Act::Register { broker, choice } => self.register(&mut s, broker as usize, choice),
             Act::Elect(b) => {
                 let mut m = *s.current();
@@ -593,7 +656,12 @@ impl Model {
             Act::SetMin(v) => {
                 let mut m = *s.current();
                 m.min = v;
-                self.commit(&mut s, m, 0, 0, false)
+                if self.bug(bug::ELR_LATE) {
+                    s.unfinished = true;
+                    self.push(&mut s, m)
+                } else {
+                    self.commit(&mut s, m, 0, 0, false)
+                }
             }
             Act::Apply(b) => {
                 let to = s.replica[b as usize].applied.saturating_add(1);
@@ -1141,10 +1209,42 @@ impl Model {
         if !m.pending() || !has(m.isr & !m.fenced, by) || !(is_alive(by) || self.bug(bug::SETTLE_SILENT)) {
             return false;
         }
-        if has(m.fenced, m.leader as usize) {
+        if m.leader == NONE || has(m.fenced, m.leader as usize) {
             m.leader = by as u8; // any unfenced member is safe (see `fence`), but an unresponsive one costs another lease
         }
         self.commit(s, m, 0, 0, true)
+    }
+
+    /// R25. Fences or unfences a broker in an entry that has no space left for this partition.
+    fn change_status_only(&self, s: &mut State, b: usize) -> bool {
+        let mut m = *s.current();
+        m.fenced ^= bit(b);
+        s.unfinished = m.election_is_overdue();
+        self.push(s, m)
+    }
+
+    /// R25. Makes a lost disk non-electable, in an entry that precedes the broker's registration.
+    fn revoke(&self, s: &mut State, b: usize) -> bool {
+        let mut m = *s.current();
+        if m.holds(b) || !has(m.isr | m.elr, b) {
+            return false;
+        }
+        if has(s.unrevoked, b) {
+            s.unrevoked &= !bit(b);
+            s.replica[b].lost = false;
+        }
+        m.isr &= !bit(b);
+        self.commit(s, m, bit(b), 0, false)
+    }
+
+    /// R25. Replaces the controller between two entries. The new one finds the remaining work in the metadata.
+    fn change_controller(&self, s: &mut State) -> bool {
+        let m = *s.current();
+        let looks = !self.bug(bug::FORGETS_FAILOVER) && (m.fenced != 0 || !self.bug(bug::RESUMES_IF_FENCED));
+        s.unfinished = looks && m.election_is_overdue();
+        // A registered broker does not report its loss again.
+        members(std::mem::take(&mut s.unrevoked)).for_each(|b| s.replica[b].lost = false);
+        true
     }
 
     /// R20. Returns the brokers to fence along with `b`: the whole ISR if no other member responds within a lease. In
@@ -1183,6 +1283,22 @@ impl Model {
             }
             if !self.bug(bug::REGISTER_PENDING) {
                 return false; // R23: wait until the pending removal settles
+            }
+        }
+        if self.cfg.split && has(m.fenced, b) {
+            let is_unrevoked = s.replica[b].lost && has(m.isr | m.elr, b);
+            let is_planted = match m.holds(b) {
+                true => self.bug(bug::REGISTER_AS_LEADER) && !is_unrevoked,
+                false => self.bug(bug::REVOKE_LATE) && is_unrevoked,
+            };
+            if is_planted {
+                m.incarnation[b] = s.replica[b].incarnation;
+                s.replica[b].applied = s.versions - 1;
+                s.unrevoked |= if is_unrevoked { bit(b) } else { 0 };
+                return self.push(s, m);
+            }
+            if m.holds(b) {
+                return false; // R25: wait until the leader has lost its epoch
             }
         }
         s.due |= s.power_lost && member;
@@ -1237,6 +1353,9 @@ impl Model {
         }
         if isr & !m.replicas != 0 || (self.cfg.pending && m.pending() && !self.bug(bug::ALTER_PENDING)) {
             return false; // R23: wait until the pending removal settles
+        }
+        if m.election_is_overdue() && !self.bug(bug::ALTER_OVERDUE) {
+            return false; // R25: the leader is fenced
         }
         if add != NONE {
             if has(m.fenced, add as usize) {
@@ -1320,7 +1439,9 @@ impl Model {
         if m.leader != old.leader || (self.cfg.q && m.leader == NONE && old.leader != NONE) {
             m.leader_epoch += 1;
         }
-        let p = |m: &Meta| (m.leader, m.leader_epoch, m.isr, m.elr, m.replicas, m.min);
+        // R25: a new min needs no partition record unless it changes the ELR.
+        let p = |m: &Meta| (m.leader, m.leader_epoch, m.isr, m.elr, m.replicas, if self.cfg.split { 0 } else { m.min });
+        s.unfinished = false;
         if p(&m) != p(&old) && m.partition_epoch == old.partition_epoch {
             m.partition_epoch += 1;
         }
@@ -1329,7 +1450,8 @@ impl Model {
 
     /// R22. Returns true if an unclean election is allowed: no ISR or ELR member is unfenced.
     fn may_be_unclean(&self, m: &Meta) -> bool {
-        (m.isr | m.elr) & !m.fenced == 0 || self.bug(bug::UNCLEAN_EARLY)
+        let is_leaderless = m.leader == NONE && self.bug(bug::UNCLEAN_LEADERLESS);
+        (m.isr | m.elr) & !m.fenced == 0 || self.bug(bug::UNCLEAN_EARLY) || is_leaderless
     }
 
     fn elect_uncleanly(&self, s: &mut State, b: usize) -> bool {

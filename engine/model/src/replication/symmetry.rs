@@ -98,9 +98,9 @@ impl State {
             self.era,
             self.past_len,
             self.corruptions,
-            self.power_lost as u8 | (self.due as u8) << 1,
+            self.power_lost as u8 | (self.due as u8) << 1 | (self.unfinished as u8) << 2,
             mask(self.dead),
-            mask(self.cold),
+            mask(self.cold) | mask(self.unrevoked) << N,
         ]);
         h.0
     }

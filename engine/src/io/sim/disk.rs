@@ -103,6 +103,8 @@ pub(super) struct Disk {
     pub(super) removal_ns: u64,
     /// The time until which the simulated disk is stalled. Newly submitted operations do not complete before then.
     pub(super) hangs_until: Instant,
+    /// The mount point of the only filesystem that stalls, or `None` if all do.
+    pub(super) hung_mount: Option<PathBuf>,
     /// Number of disk operations submitted so far.
     pub(super) operations: u64,
     /// Sequence numbers of the operations that are scheduled to fail, and the errno to return.
@@ -134,6 +136,7 @@ impl Disk {
             sweep_at: SWEEP_SLACK,
             removal_ns: 0,
             hangs_until: Instant::default(),
+            hung_mount: None,
             operations: 0,
             planned: None,
             path_errors: Vec::new(),
@@ -196,6 +199,11 @@ impl Disk {
                 filesystem.capacity = filesystem.used + spare;
             }
         }
+    }
+
+    /// Returns true if `inode` is on the filesystem that is mounted at `mount`.
+    pub(super) fn is_on(&self, inode: Inode, mount: &Path) -> bool {
+        self.resolve(mount).is_ok_and(|root| self.filesystem_of(root) == self.filesystem_of(inode))
     }
 
     fn filesystem_of(&self, inode: Inode) -> usize {

@@ -267,6 +267,24 @@ impl SimIo {
     }
 }
 
+impl Target {
+    /// Returns how long this operation waits for a hanging `disk` if it is submitted at `now`, in nanoseconds.
+    fn hang_ns(&self, disk: &Disk, now: u64) -> u64 {
+        let is_affected = disk.hung_mount.as_ref().is_none_or(|mount| match self {
+            Target::File(file, _) => disk.is_on(file.inode, mount),
+            Target::Path(
+                PathAction::Open { path, .. }
+                | PathAction::CreateDir { path, .. }
+                | PathAction::ReadDir { path, .. }
+                | PathAction::Rename { to: path, .. }
+                | PathAction::Remove { path, .. }
+                | PathAction::SyncDir { path, .. },
+            ) => path.starts_with(mount),
+        });
+        if is_affected { disk.hangs_until.0.saturating_sub(now) } else { 0 }
+    }
+}
+
 /// Whether fault injection lets an operation proceed or fails it with an errno.
 enum FaultOutcome {
     Proceed,
@@ -275,7 +293,7 @@ enum FaultOutcome {
 
 impl Sim {
     fn submit(&self, node: usize, on: Target) {
-        let (id, removal_ns) = {
+        let (id, removal_ns, hang_ns) = {
             let mut operations = self.operations.borrow_mut();
             let id = self.next_operation.replace(self.next_operation.get() + 1);
             let removal_ns = match &on {
@@ -291,10 +309,10 @@ impl Sim {
             };
             self.trace_event(8, id, size as u64);
             let planned = self.disks.borrow_mut()[node].count_operation();
+            let hang_ns = on.hang_ns(&self.disks.borrow()[node], self.now());
             operations.insert(id, DiskOperation { node, on, planned });
-            (id, removal_ns)
+            (id, removal_ns, hang_ns)
         };
-        let hang_ns = self.disks.borrow()[node].hangs_until.0.saturating_sub(self.now());
         let delay = self.disk_delay(node) + removal_ns + hang_ns;
         self.schedule(delay, Event::Disk(id));
     }

@@ -198,7 +198,14 @@ impl World {
 
     /// Stalls all new disk operations on the node until `duration` has elapsed.
     pub fn hang_disks(&self, node: NodeId, duration: Duration) {
-        self.0.disks.borrow_mut()[node.0].hangs_until = self.now() + duration;
+        let disk = &mut self.0.disks.borrow_mut()[node.0];
+        (disk.hangs_until, disk.hung_mount) = (self.now() + duration, None);
+    }
+
+    /// Like [`World::hang_disks`], but stalls only the disk that is mounted at `path`.
+    pub fn hang_disk_at(&self, node: NodeId, path: &Path, duration: Duration) {
+        let disk = &mut self.0.disks.borrow_mut()[node.0];
+        (disk.hangs_until, disk.hung_mount) = (self.now() + duration, Some(path.to_owned()));
     }
 
     /// Returns the peak number of open files of the node's current or most recent process.
@@ -270,6 +277,11 @@ impl World {
     /// Simulates a one-way network partition: traffic from `from` to `to` is held back until `heal` is called.
     pub fn block_link(&self, from: NodeId, to: NodeId) {
         self.0.net.borrow_mut().blocked_links(&[(from.0, to.0)]);
+    }
+
+    /// Limits the traffic from `from` to `to` to `bytes_per_second`. All connections share one queue.
+    pub fn limit_bandwidth(&self, from: NodeId, to: NodeId, bytes_per_second: u64) {
+        self.0.net.borrow_mut().limit_bandwidth((from.0, to.0), bytes_per_second);
     }
 
     /// Unblocks all network links and delivers the traffic that was held back.

@@ -87,10 +87,18 @@ pub(super) struct Connecting {
     done: Sender<io::Result<SimStream>>,
 }
 
+/// One direction between two nodes whose bandwidth is limited.
+struct SlowLink {
+    bytes_per_second: u64,
+    /// When the link will have sent all the data that is queued on it, in nanoseconds.
+    idle_at: u64,
+}
+
 pub(super) struct Net {
     connections: BTreeMap<u64, Connection>,
     listeners: BTreeMap<u64, Listening>,
     blocked_links: BTreeSet<(usize, usize)>,
+    slow_links: BTreeMap<(usize, usize), SlowLink>,
     next: u64,
     next_port: u16,
     random: Random,
@@ -102,6 +110,7 @@ impl Net {
             connections: BTreeMap::new(),
             listeners: BTreeMap::new(),
             blocked_links: BTreeSet::new(),
+            slow_links: BTreeMap::new(),
             next: 0,
             next_port: FIRST_EPHEMERAL_PORT,
             random,
@@ -121,6 +130,10 @@ impl Net {
 
     pub(super) fn blocked_links(&mut self, links: &[(usize, usize)]) {
         self.blocked_links.extend(links);
+    }
+
+    pub(super) fn limit_bandwidth(&mut self, link: (usize, usize), bytes_per_second: u64) {
+        self.slow_links.insert(link, SlowLink { bytes_per_second, idle_at: 0 });
     }
 
     /// Returns the id of a listener on `port` of `node`, or `None` if there is none. If several share the port, picks
@@ -547,9 +560,16 @@ impl Sim {
     fn transmit(&self, id: u64, pipe_index: usize, item: Item) {
         let delay = self.network_delay();
         let mut net = self.net.borrow_mut();
-        let Some(connection) = net.connections.get_mut(&id) else { return };
+        let Net { connections, slow_links, .. } = &mut *net;
+        let Some(connection) = connections.get_mut(&id) else { return };
+        let link = (connection.ends[pipe_index].node, connection.ends[1 - pipe_index].node);
+        let mut sent_at = self.now();
+        if let (Some(slow), Item::Data(bytes)) = (slow_links.get_mut(&link), &item) {
+            slow.idle_at = slow.idle_at.max(sent_at) + bytes.len() as u64 * 1_000_000_000 / slow.bytes_per_second;
+            sent_at = slow.idle_at;
+        }
         let pipe = &mut connection.pipes[pipe_index];
-        pipe.last_arrival = pipe.last_arrival.max(self.now() + delay);
+        pipe.last_arrival = pipe.last_arrival.max(sent_at + delay);
         pipe.in_flight.push_back(item);
         self.schedule_at(pipe.last_arrival, Event::Arrival { connection: id, pipe: pipe_index });
     }

@@ -11,6 +11,7 @@ mod nemesis;
 mod net;
 mod quorum;
 mod scenarios;
+mod split;
 
 use std::time::Duration;
 
@@ -103,11 +104,16 @@ impl Cluster {
         self.brokers[id as usize - 1].produce(partition, &mut self.net, &mut self.checker)
     }
 
-    /// Sends an admin request to the controller and checks the invariants.
+    /// Sends an admin request to the controller and checks the invariants after each of its entries.
     fn admin_request(&mut self, request: ControllerRequest) -> ControllerReply {
-        let reply = self.quorum.decide(&request, &mut self.net);
-        self.checker.check(self.quorum.image(), &self.brokers);
-        reply
+        loop {
+            let reply = self.quorum.decide(&request, &mut self.net);
+            self.checker.check(self.quorum.image(), &self.brokers);
+            match reply {
+                Some(reply) => return reply,
+                None => self.tick(),
+            }
+        }
     }
 
     fn tick(&mut self) {

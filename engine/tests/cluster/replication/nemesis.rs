@@ -105,6 +105,9 @@ impl FaultRun {
         let replicas: Vec<Vec<i32>> = (0..partitions).map(replicas).collect();
         let mut cluster = Cluster::new(seed, brokers as i32, &replicas, 1 + rng.below(2));
         cluster.net.duplicates_per_mille = [0, 10, 100][rng.below(3) as usize];
+        if seed % 2 == 1 {
+            cluster.quorum.split_changes(ms([5, 20, 100][rng.below(3) as usize]));
+        }
         FaultRun { cluster, rng, partitions, starts: BTreeMap::new(), backups: BTreeMap::new() }
     }
 
@@ -121,6 +124,9 @@ impl FaultRun {
                 self.cluster.ids().for_each(|id| _ = self.cluster.produce(id, partition));
             }
             self.cluster.tick();
+            if self.cluster.quorum.next_entry_at.is_some() && self.rng.below(20) == 0 {
+                self.inject(Fault::ControllerFailover);
+            }
         }
     }
 
@@ -219,6 +225,7 @@ impl FaultRun {
         self.cluster.net.lose_all();
         // Let the controller act on messages received before the power loss.
         self.cluster.run_for(ms(20));
+        self.cluster.wait_for("the last entry", ms(2_000), |it| it.quorum.next_entry_at.is_none());
         let image = self.cluster.quorum.image().clone();
         let returns = |id: i32| self.starts.contains_key(&id) && self.cluster.broker(id).has_own_disk(&image);
         let needs_leader: Vec<bool> = partitions(&image).map(|(_, state)| state.electable().any(returns)).collect();

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use engine::controller::sessions::{Admission, SessionTiming, Sessions};
-use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision};
+use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
+use engine::io::Instant;
 use engine::io::YieldBudget;
+use engine::metadata::features::CORELOG_VERSION;
 use engine::metadata::records::encode_all;
 use engine::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine::version::Version;
 use futures_lite::future::block_on;
 
 use super::net::{CONTROLLER, Content, Envelope, Net};
@@ -19,6 +23,11 @@ pub(super) struct Quorum {
     announced: Option<u64>,
     /// Number of committed metadata entries.
     pub entries: u64,
+    limits: MetadataLimits,
+    /// The time between two entries of one failover.
+    entry_interval: Duration,
+    /// When the next entry is due, while a failover is unfinished.
+    pub next_entry_at: Option<Instant>,
 }
 
 impl Quorum {
@@ -26,9 +35,19 @@ impl Quorum {
         let controller =
             Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
         let sessions = Sessions::new(net.now, SessionTiming::default());
-        let mut quorum = Quorum { controller, sessions, announced: None, entries: 0 };
+        let (limits, entry_interval, next_entry_at) = (MetadataLimits::NONE, Duration::ZERO, None);
+        let mut quorum =
+            Quorum { controller, sessions, announced: None, entries: 0, limits, entry_interval, next_entry_at };
         quorum.fail_over(net, false);
         quorum
+    }
+
+    /// Makes each entry change only one partition, and a failover wait for `entry_interval` between two entries.
+    pub(super) fn split_changes(&mut self, entry_interval: Duration) {
+        (self.limits.entry_bytes, self.entry_interval) = (1, entry_interval);
+        self.controller.set_limits(self.limits);
+        let upgrade = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: Version::V2.level() };
+        self.controller.apply(&[upgrade], self.image().offset + 1).expect("a feature level applies to any image");
     }
 
     pub(super) fn image(&self) -> &Arc<MetadataImage> {
@@ -38,11 +57,13 @@ impl Quorum {
     /// Fails over to a voter with the same session state or, if `has_just_started`, to one restored from a snapshot.
     pub(super) fn fail_over(&mut self, net: &mut Net, has_just_started: bool) {
         self.sessions.resign();
+        self.next_entry_at = None;
         if has_just_started {
             let image = self.image().clone();
             self.controller =
                 Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
             self.controller.apply(&image.to_records(), image.offset).expect("the snapshot applies to an empty image");
+            self.controller.set_limits(self.limits);
             assert_eq!(*self.image(), image);
             self.sessions = Sessions::new(net.now, SessionTiming::default());
         }
@@ -58,8 +79,9 @@ impl Quorum {
         self.sessions.on_connection_refused(image, broker, image.incarnation(broker).unwrap_or_default());
     }
 
-    /// Handles a request and applies the resulting records after encoding and decoding them.
-    pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> ControllerReply {
+    /// Handles a request and applies the resulting records after encoding and decoding them. Returns `None` if
+    /// the request needs another entry.
+    pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> Option<ControllerReply> {
         let random = &mut || net.rng.below(u64::MAX);
         let Decision { records, reply, .. } =
             block_on(self.controller.handle(request, random, &YieldBudget::default()));
@@ -92,7 +114,7 @@ impl Quorum {
             }
             Content::Alter(id, change) => {
                 let reply = self.decide(&ControllerRequest::AlterPartitions(vec![(id, change.clone())]), net);
-                if reply != ControllerReply::AlterPartitions(vec![Ok(())]) {
+                if reply != Some(ControllerReply::AlterPartitions(vec![Ok(())])) {
                     net.send(CONTROLLER, from, Content::AlterRejected(id, change));
                 }
             }
@@ -101,10 +123,20 @@ impl Quorum {
     }
 
     pub(super) fn tick(&mut self, net: &mut Net) {
-        while let Some(request) = self.sessions.poll(net.now, self.controller.image()) {
-            let ControllerReply::Pending(Ok(pending)) = self.decide(&request, net) else { unreachable!("{request:?}") };
-            self.sessions.on_pending(pending);
+        self.next_entry_at.take_if(|at| *at <= net.now);
+        while self.next_entry_at.is_none()
+            && let Some(request) = self.sessions.poll(net.now, self.controller.image())
+        {
+            match self.decide(&request, net) {
+                Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
+                Some(reply) => unreachable!("{request:?}: {reply:?}"),
+                None => {
+                    self.sessions.on_unfinished(self.controller.image());
+                    self.next_entry_at = Some(net.now + self.entry_interval);
+                }
+            }
         }
+        self.sessions.compensate_for_pause(net.now);
         let nonce = self.sessions.nonce().expect("the controller is active");
         if self.announced.replace(nonce) != Some(nonce) {
             self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Nonce(nonce, None)));

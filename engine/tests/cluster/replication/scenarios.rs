@@ -12,7 +12,7 @@ use super::broker::TIMEOUTS;
 use super::net::{CONTROLLER, Content};
 use super::{Cluster, ms};
 
-const FOREVER: u64 = 1_000_000;
+pub(super) const FOREVER: u64 = 1_000_000;
 
 /// Starts a cluster with one partition on all brokers, led by broker 1, and commits one record.
 fn cluster(brokers: i32, min_insync_replicas: u64) -> Cluster {
@@ -33,12 +33,12 @@ impl Cluster {
         self.broker(id).accepts_produce(0, self.now())
     }
 
-    fn kill(&mut self, id: i32) {
+    pub(super) fn kill(&mut self, id: i32) {
         self.crash(id);
         self.report_connection_refused(id);
     }
 
-    fn disconnect(&mut self, one: i32, other: i32) {
+    pub(super) fn disconnect(&mut self, one: i32, other: i32) {
         self.net.block_link(one, other, FOREVER);
         self.net.block_link(other, one, FOREVER);
     }
@@ -374,7 +374,12 @@ impl Cluster {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    let scenarios: [(&str, fn()); 6] = [
+    let scenarios: [(&str, fn()); 11] = [
+        ("new controller", super::split::new_controller_finishes_an_unfencing),
+        ("fenced leader", super::split::fenced_leader_cannot_shrink_the_isr_between_entries),
+        ("overdue election", super::split::unclean_election_does_not_overtake_a_clean_one),
+        ("empty disk", super::split::empty_disk_is_registered_in_the_last_entry),
+        ("lower minimum", super::split::lower_minimum_is_committed_in_the_last_entry),
         ("unclean", append_announces_unclean_election_before_metadata),
         ("late registration", stale_registration_does_not_shrink_isr),
         ("empty successor", delayed_isr_expansion_does_not_admit_empty_disk),

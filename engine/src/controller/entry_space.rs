@@ -1,0 +1,39 @@
+//! Limits the partition records that one request adds to a metadata log entry.
+//!
+//! A change that affects more partitions takes several entries (rule R25 in `engine/docs/replication.md`). The
+//! controller remembers no position between them. Each step scans the current image and handles the first partitions
+//! that still need the change, so other requests or a new controller can come in between.
+
+use std::cell::Cell;
+
+use crate::metadata::partitions::PartitionState;
+
+/// An upper bound on the encoded size of a partition record without its broker ids, in bytes.
+const FIXED_RECORD_BYTES: usize = 72;
+
+/// The space left for one request's partition records.
+pub(super) struct EntrySpace {
+    bytes: Cell<usize>,
+    has_overflowed: Cell<bool>,
+}
+
+impl EntrySpace {
+    /// Creates space for about `bytes` of records. The first record always fits, so that every step makes progress.
+    pub(super) fn new(bytes: usize) -> EntrySpace {
+        EntrySpace { bytes: Cell::new(bytes.max(1)), has_overflowed: Cell::new(false) }
+    }
+
+    /// Takes the space for the record of `state`. Returns false if the record must wait for a later entry.
+    pub(super) fn take(&self, state: &PartitionState) -> bool {
+        let PartitionState { replicas, isr, elr, adding, removing, .. } = state;
+        let ids: usize = [replicas, isr, elr, adding, removing].iter().map(|ids| ids.len()).sum();
+        self.has_overflowed.set(self.bytes.get() == 0);
+        self.bytes.update(|bytes| bytes.saturating_sub(FIXED_RECORD_BYTES + ids * size_of::<i32>()));
+        !self.has_overflowed()
+    }
+
+    /// Returns true if a record had to wait for a later entry.
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.has_overflowed.get()
+    }
+}

@@ -61,11 +61,22 @@ pub(crate) fn find_broker(address: SocketAddr) -> Option<u32> {
     brokers.find(|process| entries(process.join("fd")).any(is_socket))?.file_name()?.to_str()?.parse().ok()
 }
 
-/// Returns a process's name. Adds the flags of Corelog, which unlike other programs accepts no secrets there.
+/// Returns a process's name. Adds the flags of Corelog, which can hold a secret only in the value of a setting.
 pub(crate) fn describe_process(pid: u32) -> Option<String> {
     let (name, command) = (read(format!("/proc/{pid}/comm"))?, read(format!("/proc/{pid}/cmdline"))?);
     let flags = command.split_terminator('\0').skip(1).filter(|_| name.starts_with("corelog"));
-    Some(flags.fold(name.clone(), |text, flag| text + " " + flag))
+    Some(flags.fold(name.clone(), |text, flag| text + " " + &without_secret(flag)))
+}
+
+/// Hides the value of a `NAME=VALUE` setting, unless it is a number or a boolean.
+fn without_secret(flag: &str) -> String {
+    let setting = flag.strip_prefix("--set=").unwrap_or(flag);
+    match setting.split_once('=').filter(|_| !setting.starts_with("--")) {
+        Some((_, value)) if value.parse::<f64>().is_err() && value.parse::<bool>().is_err() => {
+            format!("{}[hidden]", &flag[..flag.len() - value.len()])
+        }
+        _ => flag.to_owned(),
+    }
 }
 
 pub(crate) fn load_average() -> Option<String> {
@@ -131,5 +142,14 @@ mod tests {
         assert!(parse_stat("4242 (a").is_none());
         assert!(cpu_seconds(&[std::process::id()]).is_some());
         assert!(cpu_seconds(&[]).is_none() && cpu_seconds(&[std::process::id(), u32::MAX]).is_none());
+    }
+
+    #[test]
+    fn values_of_settings_are_hidden() {
+        assert_eq!(without_secret("jwks.url=https://u:secret@host/?key=secret"), "jwks.url=[hidden]");
+        assert_eq!(without_secret("--set=ssl.key.password=secret"), "--set=ssl.key.password=[hidden]");
+        for flag in ["--cores=0-3", "num.partitions=8", "--memory", "2GiB"] {
+            assert_eq!(without_secret(flag), flag);
+        }
     }
 }

@@ -74,6 +74,7 @@ fn empty_plan(cluster: &Cluster, cpus: &CpuArgs, reports: &ReportArgs, warmup: D
 }
 
 /// Rejects report paths that cannot be written, before a run is spent on them.
+#[expect(clippy::disallowed_methods, reason = "reports are written outside the load threads")]
 fn check_paths(args: &ReportArgs) -> Result<()> {
     for path in [&args.html, &args.json, &args.hgrm, &args.hlog].into_iter().flatten() {
         let has_directory = std::path::absolute(path)?.parent().is_some_and(|parent| parent.is_dir());
@@ -82,6 +83,15 @@ fn check_paths(args: &ReportArgs) -> Result<()> {
             "cannot write {}: expected a file in an existing directory",
             path.display()
         );
+        let existed = path.symlink_metadata().is_ok();
+        // Opening a pipe would end its reader's input.
+        if !existed || path.is_file() {
+            let opened = std::fs::OpenOptions::new().append(true).create(true).open(path);
+            opened.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        if !existed {
+            std::fs::remove_file(path)?;
+        }
     }
     Ok(())
 }
@@ -107,9 +117,9 @@ fn measure(plan: Plan, setup: Setup, args: &ReportArgs) -> Result<RunResult> {
 /// Prints the summary of a run and writes the requested files.
 fn publish(run: &RunResult, args: &ReportArgs) -> Result<Status> {
     report::print(&terminal::run(run));
-    report::save(&args.json, || Ok(serde_json::to_string_pretty(run)? + "\n"))?;
-    report::save(&args.html, || html::run(run))?;
-    save_histograms(run, args)?;
+    // A file that cannot be written does not cost the others.
+    let json = report::save(&args.json, || Ok(serde_json::to_string_pretty(run)? + "\n"));
+    json.and(report::save(&args.html, || html::run(run))).and(save_histograms(run, args))?;
     Ok(match run.ok {
         true => Status::Passed,
         false if run.measured.failures.count > 0 => Status::Failed,

@@ -161,7 +161,7 @@ fn conclude(end: End, steps: &[Step]) -> String {
                 _ if run.measured.loadgen_saturated => {
                     format!("loadgen itself was short of CPU at {rate} records/s; see --cores.")
                 }
-                Some(threshold) => format!("{} at {rate} records/s.", threshold.condition),
+                Some(threshold) => format!("{} ({}) at {rate} records/s.", threshold.condition, threshold.actual),
                 None => format!("Saturated at {rate} records/s."),
             }
         }

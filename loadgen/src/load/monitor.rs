@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::io::{Class, Instant, Io};
 
-use super::overload::keeps_growing;
+use super::overload::Backlog;
 use super::sampler::Sampler;
 use super::shared::Shared;
 use super::{THREAD_NAME, lock};
@@ -20,6 +20,8 @@ use crate::units::count;
 /// The time from the last client being ready to the start. It lets every thread learn the start time in advance.
 const START_DELAY: Duration = Duration::from_millis(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// A client that waits for a leader says so more often than this.
+const FAILOVER_REPORT_AGE: Duration = Duration::from_millis(250);
 /// How long the clients get to finish after a signal or a fatal error, and to leave their groups.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Load threads that are busy for this share of the time are the bottleneck.
@@ -36,9 +38,10 @@ pub(super) struct Monitor<'a> {
     shared: &'a Shared,
     sampler: Sampler<'a>,
     start: Instant,
-    /// The backlogs in milliseconds, at each tick of the measurement.
-    producer_lag: Vec<f64>,
-    consumer_lag: Vec<f64>,
+    producer_lag: Backlog,
+    consumer_lag: Backlog,
+    /// The total time in which some client waited for a new leader, and the end of the last poll.
+    leaderless: (Duration, Instant),
     /// When the consumers began to read their backlog, until they have caught up.
     catching_up_since: Option<Instant>,
     catch_up: Option<CatchUp>,
@@ -59,8 +62,9 @@ impl Monitor<'_> {
             shared,
             sampler: Sampler::new(io, shared, progress, start),
             start,
-            producer_lag: Vec::new(),
-            consumer_lag: Vec::new(),
+            producer_lag: Backlog::default(),
+            consumer_lag: Backlog::default(),
+            leaderless: (Duration::ZERO, start),
             catching_up_since: None,
             catch_up: None,
             deadline: None,
@@ -94,12 +98,15 @@ impl Monitor<'_> {
         let expected = produced.records * self.fan_out();
         // The time that the producers took to write the records that are still unread.
         let unread_ms = expected.saturating_sub(consumed.records) as f64 / expected.max(1) as f64 * elapsed_s * 1e3;
+        self.producer_lag.observe(elapsed_s, produced.records);
+        self.consumer_lag.observe(elapsed_s, consumed.records);
+        let failovers_s = self.failover_seconds(now);
         if now >= self.sampler.next_tick() {
             let row = self.sampler.tick();
             if !row.warmup && !shared.producers.is_done() {
-                self.producer_lag.push(shared.max_ms(|gauge| &gauge.backlog_ns));
+                self.producer_lag.sample(shared.max_ms(|gauge| &gauge.backlog_ns), failovers_s);
                 let uncommitted = plan.producers[0].settings.transaction_interval.unwrap_or_default();
-                self.consumer_lag.push(unread_ms - uncommitted.as_secs_f64() * 1e3);
+                self.consumer_lag.sample(unread_ms - uncommitted.as_secs_f64() * 1e3, failovers_s);
             }
         }
         if let Some(since) = self.catching_up_since.take_if(|_| unread_ms <= POLL_INTERVAL.as_millis() as f64) {
@@ -110,6 +117,17 @@ impl Monitor<'_> {
             self.catching_up_since = Some(now);
         }
         !self.is_stopping() || now < *self.deadline.get_or_insert(now + STOP_TIMEOUT)
+    }
+
+    /// Returns the total duration of the failovers until `now`. A gap is known only once it has ended, but it includes
+    /// the time before the clients noticed the failure.
+    fn failover_seconds(&mut self, now: Instant) -> f64 {
+        let (waited, polled) = &mut self.leaderless;
+        if now.since(Instant(self.shared.last_failover_ns.load(Relaxed))) < FAILOVER_REPORT_AGE {
+            *waited += now.since(*polled);
+        }
+        *polled = now;
+        waited.as_secs_f64().max(lock(&self.shared.gaps).iter().map(|gap| gap.to_s - gap.from_s).sum())
     }
 
     fn is_stopping(&self) -> bool {
@@ -136,15 +154,9 @@ impl Monitor<'_> {
     fn find_overload(&self) -> Option<Overload> {
         let plan = &self.shared.plan;
         plan.producers.first()?.settings.rate?;
-        // A backlog after a recent failover says nothing about capacity.
-        if self.shared.last_failover_ns.load(Relaxed) > self.start.0.midpoint(self.io.now().0) {
-            return None;
-        }
-        if keeps_growing(&self.producer_lag) {
-            return Some(Overload::Producers { lag_ms: *self.producer_lag.last()? });
-        }
-        let lag_ms = *self.consumer_lag.last()?;
-        (plan.backlog_bytes == 0 && keeps_growing(&self.consumer_lag)).then_some(Overload::Consumers { lag_ms })
+        let consumers = self.consumer_lag.overload_ms().filter(|_| plan.backlog_bytes == 0);
+        let producers = self.producer_lag.overload_ms().map(|lag_ms| Overload::Producers { lag_ms });
+        producers.or(consumers.map(|lag_ms| Overload::Consumers { lag_ms }))
     }
 
     /// Lets the producers send every record that was due, so that a late stall counts in full. An overloaded run
@@ -200,7 +212,7 @@ impl Monitor<'_> {
         let busy = busy.max(result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64).min(1.0);
         let loadgen_saturated = busy >= SATURATED_SHARE && plan.spin.is_zero();
         let offered = plan.producers.first().and_then(|job| job.settings.rate);
-        let is_empty = !plan.producers.is_empty() && result.latency.n == 0 && !shared.interrupted.is_set();
+        let is_empty = !plan.producers.is_empty() && result.latency.n == 0;
         if let Some(overload) = &overload {
             let (side, lag_ms, reached) = match overload {
                 Overload::Producers { lag_ms } => ("producers", lag_ms, Some(&result.throughput)),
@@ -217,7 +229,7 @@ impl Monitor<'_> {
                 count(reached.and_then(|reached| reached.records_per_s).unwrap_or(0.0)),
                 busy * 100.0,
             ));
-        } else if !shared.aborted.is_set() && (!is_measured || is_empty) {
+        } else if !shared.aborted.is_set() && !shared.interrupted.is_set() && (!is_measured || is_empty) {
             shared.fail("nothing was measured: the run ended before any record was due after the warm-up".into());
         }
         Measurements {

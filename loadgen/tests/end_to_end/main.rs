@@ -227,7 +227,8 @@ fn ctrl_c_writes_the_reports_and_deletes_only_the_runs_topics() {
     }
     // In a pipeline, Ctrl-C also ends the reader of the output.
     drop(child.stdout.take());
-    Command::new("sh").args(["-c", &format!("kill -INT {}", child.id())]).status().unwrap();
+    // `timeout -s INT` sends the signal twice.
+    Command::new("sh").args(["-c", &format!("kill -INT {0}; kill -INT {0}", child.id())]).status().unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert!(lab.result()["interrupted"] == true && lab.read("page").contains("Latency by percentile"));
     assert!(lab.broker.state().topics.keys().eq(["loadgen-00000000-0"]));

@@ -47,6 +47,7 @@ class Spread:
     values: list
     failed: int
     rounds: int
+    was_run: bool = True
 
     @property
     def median(self):
@@ -56,6 +57,8 @@ class Spread:
         return bool(other.values) and min(self.values) <= max(other.values) and min(other.values) <= max(self.values)
 
     def text(self, with_range=True):
+        if not self.was_run:
+            return "not run"
         parts = []
         if self.values:
             extremes = f" ({number(min(self.values))}–{number(max(self.values))})"
@@ -88,7 +91,9 @@ class Section:
         found = {}
         for name, runs in self.measured(case).items():
             values = (METRICS[metric].of_run(run) for run in runs if "records" in run)
-            found[name] = Spread([value for value in values if value is not None], sum("error" in run for run in runs), len(runs))
+            errors = [run["error"] for run in runs if "error" in run]
+            was_run = sum(error.startswith("not run") for error in errors) < len(runs)
+            found[name] = Spread([value for value in values if value is not None], len(errors), len(runs), was_run)
         return found
 
     def winners(self, case, metric):

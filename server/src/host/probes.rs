@@ -86,15 +86,26 @@ fn access(host: &Host, dir: &Path, is_journal_dir: bool) -> Outcome {
     if is_journal_dir && !exists {
         return fail(format!("the journal directory {} does not exist; create or mount it", dir.display()));
     }
-    let name = CString::new(host.path(&existing).as_os_str().as_bytes()).ok()?;
-    // SAFETY: the name ends with a zero byte.
-    if unsafe { libc::access(name.as_ptr(), libc::W_OK | libc::X_OK) } != 0 {
-        let error = io::Error::last_os_error();
-        return fail(format!(
-            "cannot write to {}: {error}; run doctor as the broker's user, and make that user the owner of {}",
-            existing.display(),
-            dir.display()
-        ));
+    if !exists && host.path(&std::path::absolute(dir).ok()?).is_symlink() {
+        return fail(format!("{} is a symbolic link to nothing; create or mount its target", dir.display()));
+    }
+    // A start as another user leaves entries that this user cannot open.
+    let entries = std::fs::read_dir(host.path(&existing)).into_iter().flatten().flatten().filter(|_| exists);
+    let own = entries.map(|entry| entry.file_name()).filter(|name| name.as_bytes().starts_with(b"@"));
+    for path in [existing.clone()].into_iter().chain(own.map(|name| existing.join(name))) {
+        let name = CString::new(host.path(&path).as_os_str().as_bytes()).ok()?;
+        let mode = if host.path(&path).is_dir() { libc::W_OK | libc::X_OK } else { libc::W_OK };
+        // SAFETY: the name ends with a zero byte.
+        let error = (unsafe { libc::access(name.as_ptr(), mode) } != 0).then(io::Error::last_os_error);
+        // A running broker may have removed the entry.
+        if let Some(error) = error.filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            return fail(format!(
+                "cannot write to {}: {error}; run doctor as the broker's user, and make that user the owner of {} and \
+                 its contents",
+                path.display(),
+                dir.display()
+            ));
+        }
     }
     pass(format!("this user can {} {}", if exists { "write to" } else { "create" }, dir.display()))
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 use crate::io::DiskSpace;
 
@@ -273,12 +273,31 @@ pub(in crate::io) fn kill_process_after(seconds: u32) {
 /// The eventfd that the termination signal handler writes to, or -1 before [`catch_termination`] is called.
 static TERMINATION: AtomicI32 = AtomicI32::new(-1);
 
-extern "C" fn on_termination(_signal: libc::c_int) {
+/// When the first SIGINT arrived, in milliseconds of the monotonic clock; 0 before that.
+static FIRST_INTERRUPT_MS: AtomicI64 = AtomicI64::new(0);
+/// A SIGINT within this time of the first is a copy of it. `timeout` signals both its child and the process group.
+const REPEATED_INTERRUPT_MS: i64 = 500;
+
+extern "C" fn on_termination(signal: libc::c_int) {
+    if signal == libc::SIGINT {
+        let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: `now` is valid for the write, and the call is async-signal-safe.
+        unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
+        let now_ms = now.tv_sec * 1_000 + now.tv_nsec / 1_000_000;
+        let first = FIRST_INTERRUPT_MS.compare_exchange(0, now_ms, Ordering::Relaxed, Ordering::Relaxed);
+        if first.is_err_and(|first_ms| now_ms - first_ms > REPEATED_INTERRUPT_MS) {
+            // SAFETY: both calls are async-signal-safe. The signal is delivered when this handler returns.
+            unsafe {
+                libc::signal(libc::SIGINT, libc::SIG_DFL);
+                libc::raise(libc::SIGINT);
+            }
+        }
+    }
     signal_raw(TERMINATION.load(Ordering::Relaxed));
 }
 
 /// Installs handlers so that SIGTERM, SIGINT and SIGHUP signal the returned eventfd instead of killing the process.
-/// Every call returns the same eventfd. A second SIGINT kills the process.
+/// Every call returns the same eventfd. A second SIGINT, half a second or more after the first, kills the process.
 pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
     if TERMINATION.load(Ordering::Acquire) < 0 {
         let event = eventfd()?.into_raw_fd();
@@ -286,11 +305,11 @@ pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
             // SAFETY: another thread won the race, so this descriptor was never shared.
             drop(unsafe { OwnedFd::from_raw_fd(event) });
         }
-        install_handler(libc::SIGTERM, libc::SA_RESTART)?;
-        install_handler(libc::SIGINT, libc::SA_RESTART | libc::SA_RESETHAND)?;
+        install_handler(libc::SIGTERM)?;
+        install_handler(libc::SIGINT)?;
         // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
         if !is_ignored(libc::SIGHUP)? {
-            install_handler(libc::SIGHUP, libc::SA_RESTART)?;
+            install_handler(libc::SIGHUP)?;
         }
     }
     // SAFETY: the descriptor stays open as long as the process.
@@ -306,12 +325,12 @@ fn is_ignored(signal: libc::c_int) -> io::Result<bool> {
     }
 }
 
-fn install_handler(signal: libc::c_int, flags: libc::c_int) -> io::Result<()> {
-    // SAFETY: the handler only writes to a descriptor; the action is valid for the call.
+fn install_handler(signal: libc::c_int) -> io::Result<()> {
+    // SAFETY: the handler is async-signal-safe; the action is valid for the call.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = on_termination as extern "C" fn(libc::c_int) as usize;
-        action.sa_flags = flags;
+        action.sa_flags = libc::SA_RESTART;
         check(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
     }
     Ok(())

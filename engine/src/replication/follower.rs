@@ -74,6 +74,12 @@ impl Follower {
         !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
+    /// Returns true if this log may have deleted offsets that an uncleanly elected leader has assigned again. Keeping its
+    /// log start offset would hide those records once this replica leads.
+    pub(super) fn may_start_too_high(&self, append: &Append, log: LogView<'_>) -> bool {
+        !self.has_begun && log.start > append.log_start && log.epoch_at(log.end - 1) < append.unclean_epoch
+    }
+
     /// Handles an append request, in which the leader pushes batches to this follower. Returns the action to take.
     ///
     /// The batches are accepted only if the record before them has the same leader epoch in both logs. The follower's

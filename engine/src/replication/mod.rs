@@ -469,8 +469,8 @@ impl Replica {
         if planted!(HolesKeptAcrossUnclean) {
             may_differ = false;
         }
-        if may_differ {
-            // Compaction K10: after an unclean election, a replica that is not electable restarts with an empty log. An
+        if may_differ || follower.may_start_too_high(append, log) {
+            // R22 and compaction K10: after an unclean election, a replica that is not electable restarts with an empty log. An
             // electable one has done so already. Only an image of this epoch tells which applies.
             if self.applied_epoch < self.epoch {
                 return Step::Respond(append.rejected(message::AppendError::NotReady));

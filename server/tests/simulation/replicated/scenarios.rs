@@ -16,6 +16,7 @@ use super::atomic::Writer;
 use super::known::{Topic, TopicPartition};
 use super::load::{self, Clients};
 use super::nemesis::Nemesis;
+use super::scripted::{ScenarioClient, TOPIC_RESOURCE};
 use super::{Router, addresses, broker_options, cluster_of, ms, outcome, sweep};
 use crate::clients::error;
 use crate::cluster::Cluster;
@@ -216,6 +217,33 @@ fn leader_restarted_below_min_isr_keeps_high_watermark() {
             "the log starts at {start:?}, expected {committed}: {}",
             nemesis.describe_state()
         );
+    });
+}
+
+#[test]
+fn log_start_offset_from_before_an_unclean_election_hides_no_later_record() {
+    with_three_idle(1, Topic::Risky, |cluster, clients, nemesis| {
+        let partition_id = (Topic::Risky, 0);
+        let (client, brokers) = (ScenarioClient { cluster, clients, partition_id }, cluster.brokers());
+        let produce = |count| (0..count).for_each(|key| client.produce(vec![(key, Some(1))]));
+        let log_start_after_deleting = |offset| {
+            client.retry(async move |clients, router, id| load::delete_before(clients, router, id, offset).await);
+            clients.known.borrow_mut().starts.remove(&partition_id)
+        };
+        client.set_config(TOPIC_RESOURCE, "risky", "cleanup.policy", "delete");
+        client.move_to(&[2, 3], 2);
+        client.kill(&brokers[2]);
+        produce(20);
+        assert_eq!(log_start_after_deleting(20), Some(20));
+        client.kill(&brokers[1]);
+        brokers[2].start(1, false);
+        client.move_to(&[3, 2], 1);
+        produce(30);
+        nemesis.start_all();
+        client.move_to(&[2, 3], 2);
+        client.move_to(&[2], 1);
+        assert_eq!(log_start_after_deleting(0), Some(0));
+        client.move_to(&[1, 2, 3], 3);
     });
 }
 

@@ -8,9 +8,12 @@
 //!
 //! `TRACE=1` also prints the traces of planted bugs. `SECONDS_EACH` (default 300) and `STATES` limit each run.
 
+#![allow(clippy::disallowed_methods, reason = "the checker times its runs and is no part of the engine")]
+
 mod bootstrap;
 mod compaction;
 mod replication;
+mod tiering;
 mod truncation;
 
 use stateright::{Checker, HasDiscoveries, Model};
@@ -84,7 +87,7 @@ where
         }
         return planted;
     }
-    !checker.discoveries().is_empty() == planted
+    checker.discoveries().is_empty() != planted
 }
 
 /// Checks the selected runs of one model. Returns the numbers of runs and of unexpected outcomes.
@@ -121,6 +124,7 @@ fn main() {
         run::<truncation::Cfg>("truncation", &which),
         run::<compaction::Cfg>("compaction", &which),
         run::<bootstrap::Cfg>("bootstrap", &which),
+        run::<tiering::Cfg>("tiering", &which),
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));

@@ -40,10 +40,10 @@ fn logs_match(_: &Model, s: &State) -> bool {
         for b in 0..a {
             let (x, y) = (&s.replica[a], &s.replica[b]);
             let n = x.len.min(y.len) as usize;
-            if let Some(i) = (0..n).rev().find(|&i| epoch_of(x.log[i]) == epoch_of(y.log[i])) {
-                if x.log[..=i] != y.log[..=i] {
-                    return false;
-                }
+            if let Some(i) = (0..n).rev().find(|&i| epoch_of(x.log[i]) == epoch_of(y.log[i]))
+                && x.log[..=i] != y.log[..=i]
+            {
+                return false;
             }
         }
     }

@@ -1155,8 +1155,8 @@ impl Model {
         };
         let resurrect = self.bug(bug::TRUNCATE_VOLATILE) && !old.lost;
         let (from, n) = if resurrect { (old.disk, old.disk_len.max(keep)) } else { (old.log, keep) };
-        for i in 0..n as usize {
-            r.log[i] = if resurrect && i >= old.disk_len as usize { old.log[i] } else { from[i] };
+        for (i, &record) in from.iter().enumerate().take(n as usize) {
+            r.log[i] = if resurrect && i >= old.disk_len as usize { old.log[i] } else { record };
         }
         r.len = n;
         r.hole = old.hole & (bit(n as usize) - 1);
@@ -1265,7 +1265,7 @@ impl Model {
     /// Returns true if the controller may shrink the ISR. Under option Q only the leader may, since only it knows the
     /// members' log ends.
     fn controller_shrinks(&self, m: &Meta) -> bool {
-        !self.cfg.q || (self.bug(bug::Q_FENCE_SHRINKS) && size(m.isr) as u32 > m.effective_min())
+        !self.cfg.q || (self.bug(bug::Q_FENCE_SHRINKS) && size(m.isr) > m.effective_min())
     }
 
     /// R14. Registers a new incarnation. The broker is fenced first, so that a leader loses its epoch. An empty or

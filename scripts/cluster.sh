@@ -70,13 +70,19 @@ wait_for() {
 }
 
 launch() {
-    local id=$1 command
+    local id=$1 command pid program
     alive "$id" && return 0
     [ -f "$dir/$id/command" ] || die "there is no node $id"
     mapfile -t command < "$dir/$id/command"
     (net_run "$(slot "$id")" setsid "${command[@]}") </dev/null >>"$dir/$id/log" 2>&1 &
-    echo $! > "$dir/$id/pid"
-    for _ in $(seq 500); do alive "$id" && return 0; kill -0 $! 2>/dev/null || break; sleep 0.01; done
+    pid=$!
+    echo "$pid" > "$dir/$id/pid"
+    # Wait for the last exec. During each, the process has no command line, so it would not count as alive.
+    for _ in $(seq 500); do
+        { read -r -d '' program <"/proc/$pid/cmdline"; } 2>/dev/null && [ "$program" = "${command[0]}" ] && return 0
+        kill -0 "$pid" 2>/dev/null || break
+        sleep 0.01
+    done
     die "node $id failed to start: $(tail -1 "$dir/$id/log")"
 }
 

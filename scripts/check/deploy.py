@@ -93,7 +93,7 @@ def is_listening(port):
 
 
 def check_lint():
-    print(run("lintian", "--allow-root", "--fail-on", "error", package("deb")), end="")
+    print(run("lintian", "--allow-root", "--fail-on", "error", package("deb")))
     passed("lintian reports no error")
     run("rpmlint", "--rpmlintrc", DEPLOY / "rpm/corelog.rpmlintrc", package("rpm"))
     passed("rpmlint reports no error")
@@ -146,7 +146,8 @@ def boot(root):
 def freeze_thread(name):
     """Stops one thread of the only broker, as a hung core would be, until the process is killed."""
     ptrace_seize, ptrace_interrupt, wait_all = 0x4206, 0x4207, 0x40000000
-    [thread] = [int(it.parent.name) for it in Path("/proc").glob("[0-9]*/task/*/comm") if it.read_text().strip() == name]
+    # The kernel's io_uring workers can have the same name, and are started later.
+    thread = min(int(it.parent.name) for it in Path("/proc").glob("[0-9]*/task/*/comm") if it.read_text().strip() == name)
     libc = ctypes.CDLL(None)
     assert libc.ptrace(ptrace_seize, thread, None, None) == 0 and libc.ptrace(ptrace_interrupt, thread, None, None) == 0
     while os.WIFSTOPPED(os.waitpid(thread, wait_all)[1]):
@@ -509,7 +510,7 @@ def check_kubernetes():
         node.start()
     for node in nodes:
         wait_until_ready(node)
-    topic = Topic(f"{domain}:{ports['kafka']}", certificates)
+    topic = Topic(",".join(f"{name}.{domain}:{ports['kafka']}" for name in names), certificates)
     topic.produce()
     topic.verify()
     passed("the pods form a cluster and serve clients")

@@ -121,16 +121,25 @@ impl Quorum {
 }
 
 impl Admin {
-    /// Connects and authenticates to the first reachable broker in `addresses`.
+    /// Connects and authenticates to the first responsive broker in `addresses`.
     pub(crate) fn connect(addresses: &[String], credentials: &Credentials) -> Result<Admin, String> {
         let mut failures = Vec::new();
-        for address in addresses {
-            match open(address, credentials) {
-                Ok(stream) => {
-                    let mut admin = Admin { address: address.clone(), stream };
+        for (number, address) in addresses.iter().enumerate() {
+            // The kernel accepts connections for a hung broker, so only a response shows that the broker is usable.
+            let has_alternative = number + 1 < addresses.len();
+            let connect = |timeout| match open(address, credentials, timeout) {
+                Ok(stream) => Ok(Admin { address: address.clone(), stream }),
+                Err(error) => Err(format!("{address}: {error}")),
+            };
+            let probed = match has_alternative {
+                true => connect(CONNECT_TIMEOUT).and_then(|mut admin| admin.versions()).map(drop),
+                false => Ok(()),
+            };
+            match probed.and_then(|()| connect(RESPONSE_TIMEOUT)) {
+                Ok(mut admin) => {
                     return credentials.sasl.iter().try_for_each(|password| admin.log_in(password)).map(|()| admin);
                 }
-                Err(error) => failures.push(format!("{address}: {error}")),
+                Err(error) => failures.push(error),
             }
         }
         Err(format!("Cannot connect to any broker ({}); check --bootstrap-server.", failures.join("; ")))
@@ -249,13 +258,13 @@ impl Admin {
     }
 }
 
-fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>> {
+fn open(address: &str, credentials: &Credentials, timeout: Duration) -> io::Result<Box<dyn Duplex>> {
     let mut result = Err(io::Error::other("the host name resolves to no address"));
     for address in address.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
     }
     let stream = result?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_read_timeout(Some(timeout))?;
     let Some(config) = &credentials.tls else { return Ok(Box::new(stream)) };
     let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
     Ok(Box::new(StreamOwned::new(ClientConnection::new(config.clone(), name).map_err(io::Error::other)?, stream)))

@@ -66,6 +66,9 @@ pub struct SuspectLogs {
     /// a lower value than [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation) in the
     /// cluster metadata.
     pub disk_generation: Option<u64>,
+    /// True if the broker starts without some of its journals, and without `--accept-loss`, because other brokers have
+    /// the affected partitions. Those brokers may be doing the same, so the controller checks this again.
+    pub relies_on_other_replicas: bool,
 }
 
 impl SuspectLogs {
@@ -79,9 +82,12 @@ impl SuspectLogs {
             .is_some_and(|(disk_generation, node_info)| disk_generation < node_info.disk_generation)
     }
 
+    fn is_unknown(&self, id: PartitionId) -> bool {
+        self.only_known.as_ref().is_some_and(|known| !known.contains(&id))
+    }
+
     fn loses_eligibility(&self, id: PartitionId, is_last: bool) -> bool {
-        let is_unknown = self.only_known.as_ref().is_some_and(|known| !known.contains(&id));
-        is_unknown || self.unverified_ends.contains(&id) || (self.with_gaps.contains(&id) && !is_last)
+        self.is_unknown(id) || self.unverified_ends.contains(&id) || (self.with_gaps.contains(&id) && !is_last)
     }
 }
 
@@ -147,9 +153,12 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     if planted!(EmptyDiskStays) {
         is_intact = true;
     }
-    if !is_intact
+    // The data may only be unmounted, so the last replica keeps its eligibility until the operator accepts the loss.
+    let suspects = &registration.suspect_logs;
+    let is_missing = |partition| !is_intact || suspects.is_unknown(partition);
+    if (!is_intact || suspects.relies_on_other_replicas)
         && !registration.is_disk_replaced
-        && let last_replica_count @ 1.. = count_last_replicas(context, id).await
+        && let last_replica_count @ 1.. = count_last_replicas(context, id, is_missing).await
     {
         let reason = format!(
             "Broker {id} has an empty or outdated data directory, but was the last replica with all records \
@@ -161,7 +170,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     let partition_records = change_partitions(context, image, image.topics.values(), |partition, state, change| {
         let is_last = state.electable().count() == 1;
         let is_lost = state.electable().any(|replica| replica == id)
-            && (!is_intact || registration.suspect_logs.loses_eligibility(partition, is_last));
+            && (!is_intact || suspects.loses_eligibility(partition, is_last));
         is_lost.then(|| {
             if is_last && !is_intact {
                 change().revoke_eligibility(id).put_last(id)
@@ -202,7 +211,7 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
         return invalid(format!("Broker {id} is still considered alive. Stop it and wait until it is fenced."));
     }
-    let last_replica_count = count_last_replicas(context, id).await;
+    let last_replica_count = count_last_replicas(context, id, |_| true).await;
     if last_replica_count > 0 {
         return invalid(format!(
             "Broker {id} is the last replica with all records of {last_replica_count} partition(s). Restart it, run \
@@ -218,12 +227,14 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
-/// Returns the number of partitions whose only electable replica is on broker `id`.
-async fn count_last_replicas(context: &Context<'_>, id: i32) -> usize {
+/// Returns the number of partitions that match `filter` and whose only electable replica is on broker `id`.
+async fn count_last_replicas(context: &Context<'_>, id: i32, filter: impl Fn(PartitionId) -> bool) -> usize {
     let mut count = 0;
     for topic in context.image.topics.values() {
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
-        count += topic.partitions.iter().filter(|state| state.electable().eq([id])).count();
+        let last = (0..).zip(&topic.partitions).filter(|(_, state)| state.electable().eq([id]));
+        count +=
+            last.filter(|(partition, _)| filter(PartitionId { topic_id: topic.id, partition: *partition })).count();
     }
     count
 }

@@ -130,6 +130,7 @@ fn suspect_logs(recovered: &Recovered, journals_lost: bool, generation: Option<u
         only_known: may_be_incomplete.then(|| logs_where(|_| true)),
         with_gaps: logs_where(has_hole),
         disk_generation: generation,
+        relies_on_other_replicas: false,
     }
 }
 
@@ -233,6 +234,7 @@ impl Core {
             );
         }
         suspects.with_gaps.extend(&without_files);
+        suspects.relies_on_other_replicas = journals_lost && !config.accept_loss;
         self.unless_expelled(member.register(broker, suspects, config.accept_loss)).await?;
         let image = member.start_publishing();
         let is_not_electable = |id: &&PartitionId| {

@@ -15,8 +15,9 @@ use super::{NodeConfig, StartError, identity, journal_dir};
 use crate::io::Io;
 use crate::log::PartitionId;
 use crate::log::recovery::{Recovered, RecoveredLog};
-use crate::metadata::MetadataImage;
+use crate::metadata::{MetadataImage, features};
 use crate::quorum::METADATA_DIRECTORY;
+use crate::version::Version;
 
 /// The result of the startup checks for missing data.
 pub(super) struct Losses {
@@ -67,7 +68,8 @@ impl Losses {
     /// Decides whether startup may continue.
     ///
     /// In a cluster, a loss needs no consent if every affected partition has an electable replica on another broker. A
-    /// directory that is no longer configured does need it, because it was probably left out by mistake.
+    /// directory that is no longer configured does need it, because it was probably left out by mistake. Several
+    /// brokers can pass this check at once, so the controller repeats it at registration, which needs [`Version::V2`].
     ///
     /// # Errors
     /// If data is missing, and neither other brokers nor `--accept-loss` make up for it.
@@ -90,7 +92,8 @@ impl Losses {
             Err(error) => error,
         };
         let is_configured = |path: &String| config.data_dirs.iter().any(|dir| dir == Path::new(path));
-        if config.cluster.is_none() || !directories.missing.iter().all(is_configured) {
+        let is_checked_by_controller = config.cluster.is_some() && features::version(scan.image) >= Version::V2;
+        if !is_checked_by_controller || !directories.missing.iter().all(is_configured) {
             return Err(error);
         }
         let (own, without_files, mut replicas_to_copy) = (config.node_id, scan.lost_ids(), 0);
@@ -215,7 +218,8 @@ fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bo
     if lost == 0 && !journals_missing {
         tracing::info!(
             missing = missing.join(", "),
-            "previously used data directories are no longer configured; no data is missing"
+            "previously used data directories are empty or no longer configured; they held no partition that this \
+             broker knows of"
         );
         return Ok(());
     }

@@ -141,7 +141,14 @@ sent_as!(
 fields!(NodeAnnouncement { id, directory_id, address, node_info });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
 fields!(Registration { broker, directories, suspect_logs, is_disk_replaced });
-fields!(SuspectLogs { unverified_ends, only_known, with_gaps, disk_generation });
+fields!(SuspectLogs {
+    unverified_ends,
+    only_known,
+    with_gaps,
+    disk_generation,
+    #[since(V2)]
+    relies_on_other_replicas
+});
 fields!(Fencing { brokers, witnesses });
 variants!(FenceReason { 1 => Starting, 2 => Unresponsive, 3 => ConnectionRefused, 4 => Restarted, 5 => Stopping });
 fields!(IsrChange { leader, leader_epoch, partition_epoch, isr });

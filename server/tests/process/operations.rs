@@ -188,6 +188,42 @@ fn a_lost_journal_is_refused_if_it_may_have_held_the_only_replica() {
     cluster.await_log(2, &format!("partition {TOPIC}-0 has no in-sync replica on another broker"));
 }
 
+/// Each node sees that the other two are electable, so only the controller can tell which one is the last.
+#[test]
+fn the_last_replica_is_refused_if_all_nodes_lose_their_journal_at_once() {
+    let mut cluster = Cluster::of_three_with(59, &[0, 1, 2], second_dir);
+    let journal = |cluster: &Cluster, number: u8| cluster.folders[number as usize].data().join("@journal");
+    let unmounted = |cluster: &Cluster, number: u8| cluster.folders[number as usize].path("unmounted");
+    let start = |cluster: &mut Cluster, number| {
+        cluster.start(number, &second_dir(cluster, number).iter().map(String::as_str).collect::<Vec<_>>());
+    };
+    (0..3).for_each(|number| cluster.kill(number));
+    for number in 0..3 {
+        fs::rename(journal(&cluster, number), unmounted(&cluster, number)).expect("the journal exists");
+    }
+    (0..3).for_each(|number| start(&mut cluster, number));
+    let refusals = ["was the last replica with all records", "has no in-sync replica on another broker"];
+    let last = await_some("one node to be refused", || {
+        (0..3).find(|number| refusals.iter().any(|refusal| cluster.log(*number).contains(refusal)))
+    });
+    cluster.kill(last);
+    fs::remove_dir_all(journal(&cluster, last)).ok();
+    fs::rename(unmounted(&cluster, last), journal(&cluster, last)).expect("the journal was kept");
+    start(&mut cluster, last);
+    cluster.await_ready(last);
+    cluster.await_status(last, "a leader", |status| status["leaderless"] == 0);
+    assert_eq!(cluster.values(last), ["first"]);
+}
+
+#[test]
+fn status_skips_a_bootstrap_server_that_hangs() {
+    let cluster = Cluster::of_three(60, &[0]);
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let servers = format!("{},{}", hung.local_addr().expect("a bound socket"), cluster.client_address(0));
+    let output = cluster.output(&["cluster", "status", "-b", &servers]);
+    assert!(!output.stdout.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 #[test]
 fn a_cluster_is_upgraded_only_when_every_node_supports_the_version() {
     let mut cluster = Cluster::of_three_with(57, &[0, 1, 2], same(OLD_BUILD));

@@ -106,7 +106,7 @@ def check_lint():
     passed("compose.yaml matches the Compose schema")
     kustomization = yaml.safe_load((DEPLOY / "kubernetes/kustomization.yaml").read_text())
     for name in kustomization["resources"]:
-        assert "Validated" in run("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / name)
+        assert " passed for resource " in run("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / name)
     passed("the manifests match the Kubernetes schemas")
     assert kustomization["images"][0]["newTag"] == run(BINARY, "--version").split()[1]
     passed("the manifests name the current version")

@@ -8,7 +8,7 @@
 //! or is still the leader of a partition.
 //!
 //! A change that affects many partitions takes several entries (replication R25). Fencing and unfencing write the
-//! broker's record in the first entry, and [`fence`] finishes both. Registering and unregistering write it in the last.
+//! broker's record in the first entry, and `fence` finishes both. Registering and unregistering write it in the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

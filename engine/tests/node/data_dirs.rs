@@ -418,7 +418,9 @@ fn concurrent_moves_do_not_overfill_target() {
     world.mount_disk(node, Path::new("/two"), 1 << 30);
     let broker = start(&["/one", "/two"]);
     world.fill_disk_at(node, Path::new("/two"), 90_000_000);
-    let is_copy = |path: &PathBuf| path.starts_with("/two") && !path.starts_with("/two/@journal");
+    // The files of an abandoned move are in the trash, whose space is freed as soon as it is needed.
+    let is_trash = |path: &PathBuf| path.to_string_lossy().starts_with("/two/@trash-");
+    let is_copy = |path: &PathBuf| path.starts_with("/two") && !path.starts_with("/two/@journal") && !is_trash(path);
     let used = || world.files(node).iter().filter(|(path, _)| is_copy(path)).map(|(_, len)| len).sum::<u64>();
     let (before, mut max) = (used(), 0);
     for id in [0, 1].map(|partition| broker.id(partition)) {

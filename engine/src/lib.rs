@@ -43,6 +43,7 @@ pub mod node;
 #[cfg(feature = "planted")]
 pub mod planted;
 pub mod quorum;
+mod remote;
 pub mod replication;
 pub mod shard;
 pub mod sharing;

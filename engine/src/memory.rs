@@ -79,11 +79,13 @@ pub enum Class {
     ReadAhead,
     /// Buffers that the kernel may still read for zero-copy sends.
     ZeroCopy,
+    /// The caches and upload buffers of tiered storage.
+    Remote,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 22] = [
+    pub const ALL: [Class; 23] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -106,6 +108,7 @@ impl Class {
         Class::Connections,
         Class::ReadAhead,
         Class::ZeroCopy,
+        Class::Remote,
     ];
 
     fn index(self) -> usize {
@@ -114,7 +117,7 @@ impl Class {
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
-        matches!(self, Class::ReadAhead | Class::ZeroCopy)
+        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -170,6 +173,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
         // These borrow a limited part of the tail cache's share; see `SpareMemory`.
         Class::ReadAhead | Class::ZeroCopy => 0,
+        // Borrows up to seven shares from the tail cache; see `remote::memory`.
+        Class::Remote => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::ResponsesWaiting => 0,
     }
@@ -347,6 +352,11 @@ impl MemoryBudget {
     #[inline]
     pub fn empty_reservation(&self, class: Class) -> Reservation {
         Reservation { budget: self.clone(), class, bytes: 0, has_overdraft: false }
+    }
+
+    /// Returns a 64th of the core's memory, in bytes.
+    pub(crate) fn share_bytes(&self) -> usize {
+        self.of(Class::Responses).limit / class_shares(Class::Responses) as usize
     }
 
     fn of(&self, class: Class) -> &ClassBudget {

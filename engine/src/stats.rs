@@ -329,6 +329,36 @@ pub struct ReplicationStats {
     pub controller_commits: Histogram,
 }
 
+/// The requests of one kind to the remote store.
+#[derive(Debug, Default)]
+pub struct StoreRequestStats {
+    /// The duration of each request, whatever its outcome.
+    pub time: Histogram,
+    /// The bytes that successful requests have transferred.
+    pub bytes: Counter,
+}
+
+/// Tiered storage. The gauges cover the partitions that this core leads.
+#[derive(Debug, Default)]
+pub struct RemoteStats {
+    /// Writes.
+    pub put: StoreRequestStats,
+    /// Reads.
+    pub get: StoreRequestStats,
+    /// Listings.
+    pub list: StoreRequestStats,
+    /// Deletions.
+    pub delete: StoreRequestStats,
+    /// Failed requests, by the discriminant of their `StoreErrorKind`.
+    pub errors: [Counter; 5],
+    /// The size of the records in the store.
+    pub bytes: Gauge,
+    /// The size of the sealed segments that wait for their upload.
+    pub lag_bytes: Gauge,
+    /// The partitions that are frozen, or whose last upload or deletion failed.
+    pub stalled_partitions: Gauge,
+}
+
 impl ReplicationStats {
     /// Returns the metrics for peer `broker`, creating them if necessary. Takes a lock, so callers keep the result for
     /// the lifetime of a connection.
@@ -401,6 +431,8 @@ pub struct CoreStats {
     pub connections: ConnectionStats,
     /// Results of zero-copy sends. All zero unless they are enabled.
     pub zero_copy: ZeroCopyStats,
+    /// Tiered storage.
+    pub remote: RemoteStats,
     /// The number of requests that are waiting on this core's partitions, either for records to become durable or for
     /// new records to arrive.
     pub waiting: Gauge,
@@ -428,6 +460,7 @@ impl Default for CoreStats {
             replication: ReplicationStats::default(),
             connections: ConnectionStats::default(),
             zero_copy: ZeroCopyStats::default(),
+            remote: RemoteStats::default(),
             waiting: Gauge::default(),
             memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),
@@ -518,8 +551,17 @@ mod tests {
     #[test]
     fn every_api_has_its_own_counters() {
         let stats = CoreStats::default();
-        crate::protocol::ApiKey::ALL.iter().for_each(|api| stats.api(api.code()).requests.add(1));
-        assert!(crate::protocol::ApiKey::ALL.iter().all(|api| stats.api(api.code()).requests.get() == 1));
+        crate::protocol::ApiKey::ALL
+            .iter()
+            .filter(|api| api.is_kafka())
+            .for_each(|api| stats.api(api.code()).requests.add(1));
+        assert!(
+            crate::protocol::ApiKey::ALL.iter().filter(|api| api.is_kafka()).all(|api| stats
+                .api(api.code())
+                .requests
+                .get()
+                == 1)
+        );
         stats.api(i16::MIN).requests.add(1);
         stats.api(i16::MAX).requests.add(1);
         assert_eq!(stats.apis[APIS - 1].requests.get(), 2);

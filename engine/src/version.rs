@@ -20,11 +20,13 @@ impl Version {
     pub const V1: Version = Version(1);
     /// Adds the automatic restoration of votes, changes that take several metadata entries, and traffic classes.
     pub const V2: Version = Version(2);
+    /// Adds tiered storage.
+    pub const V3: Version = Version(3);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V2;
+    pub const LATEST: Version = Version::V3;
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {

@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["protocol"],
     &["link"],
     &["metadata", "log", "fetching", "sharing", "coordinator"],
-    &["controller", "replication"],
+    &["controller", "replication", "remote"],
     &["quorum", "shard"],
     &["node"],
     &["inspect"],
@@ -254,7 +254,8 @@ fn server_modules_have_no_cycles() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the metrics, logging and supervisor
 /// threads, and the `corelog cluster` client, which runs outside the broker.
-const MAY_BYPASS_IO: [&str; 6] = [
+const MAY_BYPASS_IO: [&str; 7] = [
+    "server/src/remote_store.rs",
     "server/src/admin/mod.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",

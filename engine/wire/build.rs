@@ -35,7 +35,9 @@ fn main() {
     emit(&out.join("messages.rs"), &rust_modules(&apis));
     emit(&out.join("data.rs"), &rust_modules(&data));
     emit(&out.join("api_key.rs"), &rust_api_key(&apis));
-    emit(&out.join("arbitrary.rs"), &rust_arbitrary(&apis, &data));
+    // The test oracle knows only Kafka's APIs. Corelog's own have keys from 2000.
+    let kafka_apis: Vec<Item> = apis.into_iter().filter(|api| api.key < Some(2000)).collect();
+    emit(&out.join("arbitrary.rs"), &rust_arbitrary(&kafka_apis, &data));
 }
 
 fn parse_file(path: &str) -> Vec<Item> {

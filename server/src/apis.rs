@@ -6,15 +6,16 @@ use engine::protocol::ApiKey;
 /// Declares the supported APIs. Matches on [`Api`] are exhaustive, so listing an API without a handler is a compile
 /// error.
 macro_rules! served {
-    ($($api:ident,)*) => {
+    ($($api:ident,)* ; $($own:ident,)*) => {
         /// A Kafka API that the broker supports.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[expect(missing_docs, reason = "the variants are documented on ApiKey")]
         pub enum Api {
             $($api,)*
+            $($own,)*
         }
 
-        /// The keys of all supported APIs, in ascending order.
+        /// The keys of all supported Kafka APIs, in ascending order.
         pub const SERVED: &[ApiKey] = &[$(ApiKey::$api,)*];
 
         impl Api {
@@ -22,6 +23,7 @@ macro_rules! served {
             pub fn of(key: ApiKey) -> Option<Api> {
                 match key {
                     $(ApiKey::$api => Some(Api::$api),)*
+                    $(ApiKey::$own => Some(Api::$own),)*
                     _ => None,
                 }
             }
@@ -103,6 +105,9 @@ served! {
     DescribeShareGroupOffsets,
     AlterShareGroupOffsets,
     DeleteShareGroupOffsets,
+    ;
+    // Corelog's own APIs, which are not advertised.
+    CorelogRemoteStorage,
 }
 
 impl Api {
@@ -126,6 +131,7 @@ impl Api {
                 | Api::UnregisterBroker
                 | Api::AddRaftVoter
                 | Api::RemoveRaftVoter
+                | Api::CorelogRemoteStorage
         )
     }
 

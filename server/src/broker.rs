@@ -25,6 +25,7 @@ use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
 use engine::metadata::image::LocalImage;
 use engine::metadata::image::MetadataImage;
+use engine::node::remote_admin::RemoteAdmin;
 use engine::node::{Core, NodeConfig};
 use engine::protocol::MAX_ELEMENTS;
 use engine::sharing::session::ShareSessions;
@@ -89,6 +90,8 @@ pub struct Broker {
     pub share_sessions: RefCell<ShareSessions>,
     /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
     pub producer_ids: RefCell<Range<i64>>,
+    /// Serves the requests of `corelog remote`.
+    pub remote_admin: RemoteAdmin,
     /// Broker configs that request handlers need often and that cannot change without a restart.
     pub limits: FixedLimits,
     /// The ACL authorizer; `None` if authorization is disabled.
@@ -178,6 +181,7 @@ impl Broker {
             authorization_cache: RefCell::default(),
             audit: config.security.audit.fork(),
             preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),
+            remote_admin: RemoteAdmin::new(&core),
             core,
             config,
             fetch_sessions: RefCell::new(FetchSessions::new(slots, limits::FETCH_SESSION_EVICTION, budget.clone())),

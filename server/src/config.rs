@@ -25,6 +25,7 @@ use engine::replication::ReplicationTimeouts;
 use self::environment::Environment;
 use crate::cores::parse_cores;
 use crate::logging::{LogFormat, LogLevels, LogSettings};
+use crate::remote_store::{Location, RemoteConfig};
 use crate::security::listener::ListenerConfig;
 use crate::security::node::SecurityConfig;
 use crate::security::stores::read_file;
@@ -104,6 +105,22 @@ pub struct Serve {
     /// same records [default: no limit]
     #[arg(long, value_name = "SIZE|PERCENT%")]
     max_disk: Option<String>,
+    /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY or s3://BUCKET/PREFIX. Give every
+    /// node the same store. S3 credentials come from the AWS_* environment variables or the machine's role
+    #[arg(long, value_name = "URL")]
+    remote_store: Option<String>,
+    /// URL of an S3-compatible server, with its scheme and port [default: AWS]
+    #[arg(long, value_name = "URL")]
+    remote_endpoint: Option<String>,
+    /// Region of the S3 bucket [default: AWS_REGION, or us-east-1]
+    #[arg(long, value_name = "REGION")]
+    remote_region: Option<String>,
+    /// PEM file with a CA for the S3 server's certificate, in addition to the system's
+    #[arg(long, value_name = "FILE")]
+    remote_ca: Option<PathBuf>,
+    /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]
+    #[arg(long, value_name = "true|false")]
+    remote_verify: Option<bool>,
     /// When to write record batches directly to their log segment instead of through the write-ahead journal: for busy
     /// partitions under load (auto), never (off), or from a batch size such as 64KiB [default: auto]
     #[arg(long, value_name = "auto|off|SIZE")]
@@ -218,6 +235,8 @@ pub struct Settings {
     pub journal_bytes: Option<u64>,
     /// Disk usage limit (`--max-disk`); `None` for no limit.
     pub max_disk: Option<MaxDisk>,
+    /// The object store of tiered storage; `None` if there is none.
+    pub remote: Option<RemoteConfig>,
     /// When batches are written directly to their log segment instead of first to the write-ahead journal.
     pub journal_bypass: BypassPolicy,
     /// Limit on small journal writes per second and directory (`--journal-iops`).
@@ -268,6 +287,10 @@ impl Settings {
             let lag_ms = ReplicationTimeouts::default().lag.as_millis().to_string();
             configs.entry("replica.lag.time.max.ms".to_owned()).or_insert(lag_ms);
         }
+        match self.remote {
+            Some(_) => configs.insert("remote.log.storage.system.enable".to_owned(), "true".to_owned()),
+            None => configs.remove("remote.log.storage.system.enable"),
+        };
         configs.extend(from_flags.map(|(name, value)| (name.to_owned(), value)));
         configs
     }
@@ -432,6 +455,13 @@ impl Serve {
             memory_bytes: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
             max_disk: self.max_disk.as_deref().map(parse_max_disk).transpose()?,
+            remote: self.remote_store.as_deref().map(Location::parse).transpose()?.map(|location| RemoteConfig {
+                location,
+                endpoint: self.remote_endpoint,
+                region: self.remote_region,
+                ca: self.remote_ca,
+                verify: self.remote_verify,
+            }),
             journal_bypass: match self.journal_bypass.as_deref() {
                 None | Some("auto") => BypassPolicy::AUTO,
                 Some("off") => BypassPolicy::Off,
@@ -545,6 +575,7 @@ impl Serve {
             ("scram-users", &mut self.scram_users),
             ("metrics-auth", &mut self.metrics_auth),
             ("audit-log", &mut self.audit_log),
+            ("remote-ca", &mut self.remote_ca),
         ] {
             fill(path, take(name).map(PathBuf::from));
         }
@@ -559,6 +590,12 @@ impl Serve {
         fill(&mut self.memory, take("memory"));
         fill(&mut self.journal, take("journal"));
         fill(&mut self.max_disk, take("max-disk"));
+        fill(&mut self.remote_store, take("remote-store"));
+        fill(&mut self.remote_endpoint, take("remote-endpoint"));
+        fill(&mut self.remote_region, take("remote-region"));
+        let verify =
+            |text: String| text.parse().map_err(|_| format!("remote-verify is '{text}'; expected true or false."));
+        self.remote_verify = self.remote_verify.or(take("remote-verify").map(verify).transpose()?);
         fill(&mut self.journal_bypass, take("journal-bypass"));
         let iops =
             |text: String| text.parse().map_err(|_| format!("journal-iops is '{text}'; expected a positive number."));
@@ -931,7 +968,11 @@ mod tests {
             format!("{configs:?} {:?}", Serve { environment: Environment::default(), set: Vec::new(), ..serve })
         };
         for flag in names::flags().into_iter().filter(|flag| flag != "check-config") {
-            let value = if flag == "set" { "num.partitions=1" } else { "1" };
+            let value = match &*flag {
+                "set" => "num.partitions=1",
+                "remote-verify" => "true",
+                _ => "1",
+            };
             let is_switch = Cli::try_parse_from(["corelog", &format!("--{flag}")]).is_ok();
             let word = if is_switch { format!("--{flag}") } else { format!("--{flag}={value}") };
             let variable = environment::variable_of(&flag);

@@ -280,6 +280,7 @@ fn serve<'c>(
         Api::AddRaftVoter => Box::pin(handlers::quorum::add_voter(broker, context)),
         Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, context)),
         Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
+        Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
         Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
         Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),

@@ -33,8 +33,8 @@ override, dynamic per-broker value, dynamic cluster-level value, static value (`
 const IGNORED_INTRO: &str = "
 ## Ignored settings
 
-Corelog accepts the settings below because tools set them, but they have no effect. `remote.storage.enable=true` is
-rejected. Under `listener.name.NAME.`, only connection limits, TLS and SASL settings take effect. Dynamic broker settings
+Corelog accepts the settings below because tools set them, but they have no effect.
+Under `listener.name.NAME.`, only connection limits, TLS and SASL settings take effect. Dynamic broker settings
 with custom names (for Kafka plugins) are stored, reported as sensitive, and ignored.
 
 In a `.properties` file, ignored and unknown settings are listed in one warning at startup. The node refuses to start if

@@ -45,6 +45,7 @@ pub mod limits;
 pub mod listener;
 pub mod logging;
 pub mod quota;
+pub mod remote_store;
 pub mod request;
 pub mod response_memory;
 pub mod run;

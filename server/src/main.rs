@@ -18,6 +18,7 @@ use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{Host, checks, cpus};
 use corelog::logging::LevelControl;
+use corelog::remote_store::RemoteStore;
 use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         Some(Command::Tune(args)) => return exit_code(cli::host::tune(*args).map(|()| ExitCode::SUCCESS)),
         Some(Command::Log(command)) => return exit_code(cli::log::run(command)),
         Some(Command::Cluster(command)) => return exit_code(cli::cluster::cluster(command)),
+        Some(Command::Remote(command)) => return exit_code(cli::remote::run(command)),
         Some(Command::Cert(args)) => return exit_code(cli::cert::generate(&args).map(|()| ExitCode::SUCCESS)),
         Some(Command::Metadata(command)) => {
             return exit_code(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS));
@@ -160,6 +162,7 @@ fn broker_config(
         min_zero_copy_bytes: settings.zero_copy_send.then_some(engine::io::MIN_ZERO_COPY_BYTES),
         descriptors,
         max_disk: settings.max_disk,
+        remote_store: settings.remote.as_ref().filter(|_| settings.is_broker).map(RemoteStore::start).transpose()?,
         cluster: settings.cluster.clone(),
     };
     if settings.is_broker && settings.journal_bytes.is_some_and(|bytes| bytes < node.journal_bytes) {

@@ -133,7 +133,9 @@ async fn serve_until_stopped(
     if config.node.cluster.is_some() && config.node.is_broker() {
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
-    if !first {
+    if first {
+        broker.io().spawn(Class::Maintenance, engine::node::remote_admin::run_backups(broker.core.clone()));
+    } else {
         wait_for(&broker.core, &shared.stopping).await;
         close(&broker, &connections);
         wait_for(&broker.core, &shared.stopped).await;

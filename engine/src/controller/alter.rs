@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
-use super::{Context, dynamic_configs, topics};
+use super::{Context, dynamic_configs, remote, topics};
 use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, effective, topic_configs};
@@ -99,6 +99,10 @@ fn records(
     for (name, value) in configs.iter().filter(|(name, value)| target.current.get(*name) != Some(*value)) {
         check_length(value)?;
         records.push(target.record(name, Some(value)));
+    }
+    if let TargetKind::Topic(id) = target.kind {
+        remote::check_configs(context, &context.image.topics[&id].name, &target.current, &configs)?;
+        records.extend(remote::on_configs_changed(context, id, &configs));
     }
     Ok(records)
 }

@@ -18,6 +18,7 @@ mod partition_change;
 pub(crate) mod placement;
 pub(crate) mod producer_ids;
 pub mod quotas;
+pub mod remote;
 pub mod request;
 pub mod returning;
 pub mod scram;
@@ -192,6 +193,11 @@ impl Controller {
             }
             ControllerRequest::RestoreVote(id, voter) => {
                 ControllerReply::Done(voters::restore(&mut context, *id, voter))
+            }
+            ControllerRequest::RestoreRemote(restore) => ControllerReply::Done(remote::restore(&mut context, restore)),
+            ControllerRequest::ChangeRemote(changes) => {
+                remote::change(&mut context, changes).await;
+                ControllerReply::Done(Ok(()))
             }
             ControllerRequest::MaintainPartitions => {
                 elections::maintain_partitions(&mut context).await;

@@ -11,6 +11,7 @@ use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
 use super::node_info::NodeAnnouncement;
 use super::quotas::QuotaAlteration;
+use super::remote::{RemoteChange, RemoteRestore};
 use super::scram::ScramAlteration;
 use super::voters::QuorumState;
 use crate::log::PartitionId;
@@ -96,6 +97,10 @@ pub enum ControllerRequest {
     /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
     /// previous disk, or else adds the new one.
     RestoreVote(i32, Voter),
+    /// Changes the metadata of tiered storage. Invalid changes are ignored.
+    ChangeRemote(Vec<RemoteChange>),
+    /// Adopts or restores data from the remote store.
+    RestoreRemote(RemoteRestore),
     /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
     /// has been stable for a while.
     MaintainPartitions,
@@ -408,6 +413,8 @@ impl ControllerRequest {
             | ControllerRequest::AnnounceNode(_)
             | ControllerRequest::AddVoter(..)
             | ControllerRequest::RestoreVote(..)
+            | ControllerRequest::ChangeRemote(_)
+            | ControllerRequest::RestoreRemote(_)
             | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(reject()),
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(reason.clone())),
             ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| reject()).collect()),

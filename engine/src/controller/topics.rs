@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
-use super::{Context, describe, placement};
+use super::{Context, describe, placement, remote};
 use crate::coordinator::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
@@ -116,7 +116,7 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
     for topic in topics {
         context.yield_budget.spend(1).await;
         let result = match counts[topic.name.as_str()] {
-            1 => create_one(context, topic, validate_only, &mut budget),
+            1 => create_one(context, topic, None, validate_only, &mut budget),
             // Duplicates of a name share one result.
             _ if !reported.insert(&topic.name) => continue,
             _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
@@ -129,14 +129,24 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
     results
 }
 
+/// Creates a topic that is being restored, under its old id.
+pub(super) fn create_with_id(context: &mut Context<'_>, topic: &NewTopic, id: Uuid) -> Result<(), ApiError> {
+    if total_requested_partitions(context, std::iter::once(topic)) > MAX_PARTITIONS_PER_REQUEST as i64 {
+        return Err(too_many_partitions());
+    }
+    create_one(context, topic, Some(id), false, &mut PartitionBudget::new(context)).map(drop)
+}
+
 fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
+    id: Option<Uuid>,
     validate_only: bool,
     budget: &mut PartitionBudget,
 ) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
     let mut settings = settings(&topic.configs)?;
+    remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?;
     let replicas = placement::place_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
     budget.reserve(&topic.name, replicas.len())?;
@@ -148,7 +158,7 @@ fn create_one(
         settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(default_min.to_string());
     }
     let configs = describe::new_topic_entries(context.image, context.settings, &topic.name, &settings, default_min);
-    let id = if validate_only { Uuid::ZERO } else { new_id(context) };
+    let id = if validate_only { Uuid::ZERO } else { id.unwrap_or_else(|| new_id(context)) };
     let state = NewTopicState {
         id,
         partitions: i32::try_from(replicas.len()).expect("the partition count is within the per-request limit"),
@@ -247,6 +257,7 @@ pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> V
             _ if is_repeated => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name or id.")),
             Ok((id, _)) => {
                 context.records.push(MetadataRecord::RemoveTopic { id });
+                context.records.extend(remote::on_topic_deleted(context, id));
                 Ok(())
             }
             Err(ref api_error) => Err(api_error.clone()),

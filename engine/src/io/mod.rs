@@ -17,6 +17,7 @@ mod rate_limiter;
 mod ring;
 #[cfg(feature = "sim")]
 pub mod sim;
+pub mod store;
 mod tls;
 mod unsent;
 pub mod uring;

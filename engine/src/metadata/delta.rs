@@ -20,12 +20,15 @@ pub struct MetadataDelta {
     pub has_brokers: bool,
     /// The ids of the groups whose configs changed.
     pub groups: BTreeSet<String>,
+    /// The topic id and index of each partition whose remote pointer changed.
+    pub pointers: BTreeSet<(Uuid, i32)>,
 }
 
 impl MetadataDelta {
     /// Merges a later delta into this one.
     pub(crate) fn merge(&mut self, later: &MetadataDelta) {
-        let MetadataDelta { topics, has_broker_configs, has_brokers, groups } = later;
+        let MetadataDelta { topics, has_broker_configs, has_brokers, groups, pointers } = later;
+        self.pointers.extend(pointers);
         self.topics.extend(topics);
         self.has_broker_configs |= has_broker_configs;
         self.has_brokers |= has_brokers;
@@ -43,6 +46,9 @@ impl MetadataDelta {
             let of_groups = configs.filter(|((kind, _), _)| *kind == ResourceKind::Group);
             self.groups.extend(of_groups.map(|((_, group), _)| group.clone()));
         }
+        let pointers =
+            after.remote.pointers.iter().filter(|(key, pointer)| before.remote.pointers.get(key) != Some(pointer));
+        self.pointers.extend(pointers.map(|(key, _)| *key));
         (self.has_broker_configs, self.has_brokers) = (true, true);
     }
 
@@ -54,6 +60,9 @@ impl MetadataDelta {
             }
             MetadataRecord::Partition { topic_id, .. } | MetadataRecord::TopicConfig { topic_id, .. } => {
                 self.topics.insert(*topic_id);
+            }
+            MetadataRecord::RemotePointer { topic_id, partition, .. } => {
+                self.pointers.insert((*topic_id, *partition));
             }
             MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
             MetadataRecord::RegisterBroker(_)
@@ -73,6 +82,8 @@ impl MetadataDelta {
             | MetadataRecord::ScramSecret(_)
             | MetadataRecord::DelegationToken { .. }
             | MetadataRecord::Feature { .. }
+            | MetadataRecord::RemoteOwner { .. }
+            | MetadataRecord::RemotePurge { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

@@ -20,6 +20,7 @@ use super::configs::topic_configs;
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
+use super::remote::RemoteMetadata;
 use super::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
@@ -79,6 +80,8 @@ pub struct MetadataImage {
     pub scram_secret: Secret,
     /// Delegation tokens by id, including expired ones that have not been deleted yet.
     pub tokens: Tokens,
+    /// The state of tiered storage.
+    pub remote: RemoteMetadata,
     /// The feature levels set by UpdateFeatures. [`super::features::level`] supplies defaults for the others.
     pub features: BTreeMap<String, i16>,
     /// The configs of groups and client metrics subscriptions, by resource type and name.
@@ -109,6 +112,7 @@ impl Default for MetadataImage {
             scram: Credentials::default(),
             scram_secret: Secret::default(),
             tokens: Tokens::default(),
+            remote: RemoteMetadata::default(),
             features: BTreeMap::new(),
             resource_configs: Map::default(),
             setting_bytes: 0,
@@ -280,6 +284,9 @@ impl MetadataImage {
             | MetadataRecord::UnregisterBroker { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
+            | MetadataRecord::RemotePointer { .. }
+            | MetadataRecord::RemoteOwner { .. }
+            | MetadataRecord::RemotePurge { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -296,6 +303,9 @@ impl MetadataImage {
                 if let Some(topic) = self.topics.get(id).cloned() {
                     self.partition_count -= topic.partitions.len();
                     self.topics.remove_mut(id);
+                    for partition in self.remote.partitions_of(*id).collect::<Vec<_>>() {
+                        self.remote.pointers.remove_mut(&(*id, partition));
+                    }
                     self.names.remove_mut(&topic.name);
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
@@ -314,6 +324,13 @@ impl MetadataImage {
             MetadataRecord::BrokerConfig { broker, name, value } => {
                 self.set_broker_config(*broker, name, value.as_deref())?;
             }
+            MetadataRecord::RemotePointer { topic_id, partition, pointer } => {
+                self.partition(*topic_id, *partition).ok_or(ApplyError::NoTopic(*topic_id))?;
+                self.remote.pointers.insert_mut((*topic_id, *partition), *pointer);
+            }
+            MetadataRecord::RemoteOwner { marker } => self.remote.owner = Some(marker.clone()),
+            MetadataRecord::RemotePurge { topic_id, is_done: false } => self.remote.purges.insert_mut(*topic_id, ()),
+            MetadataRecord::RemotePurge { topic_id, is_done: true } => drop(self.remote.purges.remove_mut(topic_id)),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = *next,
             MetadataRecord::RegisterBroker(broker) => {
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
@@ -368,6 +385,20 @@ impl MetadataImage {
         self.deleted.len() < MAX_DELETED_TOPIC_IDS
     }
 
+    /// Returns the records of the ACLs, quotas, and cluster-wide and group configs.
+    pub(crate) fn portable_settings(&self) -> Vec<MetadataRecord> {
+        let mut records = MetadataImage {
+            acls: self.acls.clone(),
+            quotas: self.quotas.clone(),
+            cluster_configs: self.cluster_configs.clone(),
+            resource_configs: self.resource_configs.clone(),
+            ..MetadataImage::default()
+        }
+        .to_records();
+        records.retain(|record| !matches!(record, MetadataRecord::ProducerIds { .. }));
+        records
+    }
+
     /// Returns records that rebuild this image from an empty one.
     pub fn to_records(&self) -> Vec<MetadataRecord> {
         // Destructure exhaustively, so that a new field cannot be overlooked.
@@ -390,6 +421,7 @@ impl MetadataImage {
             scram,
             scram_secret,
             tokens,
+            remote: RemoteMetadata { pointers, owner, purges },
             features,
             resource_configs,
             setting_bytes: _,
@@ -414,6 +446,13 @@ impl MetadataImage {
         for topic in topics.values() {
             records.extend(topic.to_records());
         }
+        records.extend(pointers.iter().map(|(&(topic_id, partition), &pointer)| MetadataRecord::RemotePointer {
+            topic_id,
+            partition,
+            pointer,
+        }));
+        records.extend(owner.clone().map(|marker| MetadataRecord::RemoteOwner { marker }));
+        records.extend(purges.keys().map(|&topic_id| MetadataRecord::RemotePurge { topic_id, is_done: false }));
         records.push(MetadataRecord::ProducerIds { next: *next_producer_id });
         records.extend(acls.iter().map(|binding| MetadataRecord::Acl { binding, removed: false }));
         for (entity, values) in quotas {

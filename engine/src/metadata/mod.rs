@@ -14,6 +14,7 @@ pub(crate) mod min_isr;
 pub mod partitions;
 pub mod quotas;
 pub mod records;
+pub mod remote;
 pub mod scram;
 pub mod tokens;
 

@@ -19,6 +19,7 @@ use super::configs::resource_configs::ResourceKind;
 use super::min_isr;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
+use super::remote::RemotePointer;
 use super::scram::{ScramCredential, ScramMechanism, Secret};
 use super::tokens::DelegationToken;
 use crate::protocol::Uuid;
@@ -158,6 +159,27 @@ pub enum MetadataRecord {
         /// The new value, or `None` to remove the config.
         value: Option<String>,
     },
+    /// Sets the pointer to a partition's remote tier. Needs `corelog.version` 3, as do the next two.
+    RemotePointer {
+        /// The topic's id.
+        topic_id: Uuid,
+        /// The partition's index.
+        partition: i32,
+        /// The new pointer.
+        pointer: RemotePointer,
+    },
+    /// Identifies the cluster's remote store.
+    RemoteOwner {
+        /// The name of an object that the store must have.
+        marker: String,
+    },
+    /// Requests the deletion of a deleted topic's remote objects, or records that they are gone.
+    RemotePurge {
+        /// The deleted topic's id.
+        topic_id: Uuid,
+        /// True if no object is left.
+        is_done: bool,
+    },
 }
 
 /// An error decoding a metadata record.
@@ -226,6 +248,9 @@ kinds! {
     NodeInfo = 24,
     ScramSecret = 25,
     DelegationToken = 26,
+    RemotePointer = 27,
+    RemoteOwner = 28,
+    RemotePurge = 29,
 }
 
 impl Kind {
@@ -299,6 +324,9 @@ impl MetadataRecord {
             MetadataRecord::DelegationToken { .. } => Kind::DelegationToken,
             MetadataRecord::Feature { .. } => Kind::Feature,
             MetadataRecord::ResourceConfig { .. } => Kind::ResourceConfig,
+            MetadataRecord::RemotePointer { .. } => Kind::RemotePointer,
+            MetadataRecord::RemoteOwner { .. } => Kind::RemoteOwner,
+            MetadataRecord::RemotePurge { .. } => Kind::RemotePurge,
         }
     }
 
@@ -330,6 +358,16 @@ impl MetadataRecord {
                 put_value(out, value.as_deref());
             }
             MetadataRecord::ProducerIds { next } => out.put_i64(*next),
+            MetadataRecord::RemotePointer { topic_id, partition, pointer } => {
+                out.put_slice(&topic_id.0);
+                out.put_i32(*partition);
+                pointer.encode(out);
+            }
+            MetadataRecord::RemoteOwner { marker } => put_text(out, marker),
+            MetadataRecord::RemotePurge { topic_id, is_done } => {
+                out.put_slice(&topic_id.0);
+                out.put_u8((*is_done).into());
+            }
             MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards, .. }) => {
                 out.put_i32(*id);
                 out.put_slice(&incarnation.0);
@@ -495,8 +533,24 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::UnregisterBroker => decode_unregister_broker,
         Kind::Voter => decode_voter,
         Kind::NodeInfo => decode_node_info,
+        Kind::RemotePointer => decode_remote_pointer,
+        Kind::RemoteOwner => decode_remote_owner,
+        Kind::RemotePurge => decode_remote_purge,
     };
     decode(body)
+}
+
+fn decode_remote_pointer(body: &mut Bytes) -> Option<MetadataRecord> {
+    let (topic_id, partition) = (get_uuid(body)?, body.try_get_i32().ok()?);
+    Some(MetadataRecord::RemotePointer { topic_id, partition, pointer: RemotePointer::decode(body)? })
+}
+
+fn decode_remote_owner(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::RemoteOwner { marker: get_text(body)? })
+}
+
+fn decode_remote_purge(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::RemotePurge { topic_id: get_uuid(body)?, is_done: body.try_get_u8().ok()? != 0 })
 }
 
 fn decode_cluster(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -884,9 +938,18 @@ mod tests {
         MetadataRecord::ScramCredential { user: "u".to_owned(), mechanism: ScramMechanism::Sha512, credential }
     }
 
+    fn added_in_version_3() -> Vec<MetadataRecord> {
+        let pointer = <RemotePointer as crate::link::field::Field>::samples(1, crate::version::Version::V3)[0];
+        vec![
+            MetadataRecord::RemotePointer { topic_id: Uuid([1; 16]), partition: 2, pointer },
+            MetadataRecord::RemoteOwner { marker: "owner/a.b".into() },
+            MetadataRecord::RemotePurge { topic_id: Uuid([1; 16]), is_done: true },
+        ]
+    }
+
     #[test]
     fn records_round_trip() {
-        let records = one_of_each();
+        let records = [one_of_each(), added_in_version_3()].concat();
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
@@ -897,6 +960,8 @@ mod tests {
         let sample = |record: MetadataRecord| (encode_all(std::slice::from_ref(&record)).into(), format!("{record:?}"));
         let samples: Vec<_> = one_of_each().into_iter().map(sample).collect();
         crate::link::samples::check_golden_bytes("v1/metadata-records", crate::version::Version::V1, &samples);
+        let samples: Vec<_> = added_in_version_3().into_iter().map(sample).collect();
+        crate::link::samples::check_golden_bytes("v3/metadata-records", crate::version::Version::V3, &samples);
     }
 
     #[test]

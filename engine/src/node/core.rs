@@ -20,6 +20,7 @@ use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
 use crate::shard::storage::hung_disks::DiskReports;
+use crate::shard::tiering::RemoteTier;
 
 use crate::shard::{PublishedImage, Shard};
 
@@ -469,6 +470,11 @@ impl Core {
             self.0.replies.borrow_mut().insert(token, sender);
             self.send(to, Message::Request(self.0.io.core(), token, request));
         }
+    }
+
+    /// Task that sends the shard's changes of remote tiers to the controller. Runs until the node stops.
+    pub(super) async fn send_remote_changes(self, remote: Rc<RemoteTier>) {
+        while self.controller(ControllerRequest::ChangeRemote(remote.next_changes().await)).await.is_some() {}
     }
 
     fn router(&self) -> Weak<dyn ReplyRouter> {

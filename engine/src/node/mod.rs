@@ -24,6 +24,7 @@ pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
 mod recovery;
+pub mod remote_admin;
 pub mod share_groups;
 mod start;
 mod strays;
@@ -47,6 +48,7 @@ use self::core::CoreState;
 use crate::controller::MetadataLimits;
 use crate::io::local::Notify;
 use crate::io::mailbox::{Mailbox, mailboxes};
+use crate::io::store::ObjectStore;
 use crate::io::{Class, Io, LocalFuture};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES, MIN_MEMORY_PER_CORE};
 use crate::log::journal::DiskFailure;
@@ -104,6 +106,8 @@ pub struct NodeConfig {
     pub descriptors: Option<usize>,
     /// Limit on disk usage, or `None` for no limit.
     pub max_disk: Option<MaxDisk>,
+    /// The object store of tiered storage. `None` if this node has none.
+    pub remote_store: Option<Arc<dyn ObjectStore>>,
     /// Cluster settings. `None` in single-node mode.
     pub cluster: Option<ClusterConfig>,
 }

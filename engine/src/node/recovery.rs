@@ -75,6 +75,7 @@ impl Core {
                         let (core, shard) = (self.clone(), shard.clone());
                         self.0.io.spawn(Class::Replication, async move { core.send_isr_changes(&shard).await });
                     }
+                    self.0.io.spawn(Class::Background, self.clone().send_remote_changes(shard.remote.clone()));
                     let core = self.clone();
                     self.0.io.spawn(Class::Foreground, async move { core.forward(&shard).await });
                     requests.into_iter().chain(early).for_each(|message| self.receive(message));
@@ -183,6 +184,7 @@ impl Core {
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;
         let shard = Shard::new(ShardStart {
+            remote_store: config.remote_store.clone(),
             exchange: self.0.exchange.clone(),
             io: io.clone(),
             data_dirs,

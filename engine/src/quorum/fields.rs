@@ -60,6 +60,8 @@ variants!(ControllerRequest {
     28 => SetDelegationTokenExpiry { id, expiry_ms, now_ms },
     #[since(V2)] 29 => RestoreLeaders(ids),
     #[since(V2)] 30 => RestoreVote(id, voter),
+    #[since(V3)] 31 => ChangeRemote(changes),
+    #[since(V3)] 32 => RestoreRemote(restore),
 });
 
 variants!(ControllerReply {

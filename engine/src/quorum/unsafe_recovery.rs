@@ -8,7 +8,9 @@ use super::bootstrap::{BootstrapRecord, Identity};
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
 use crate::io::Io;
 use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
+use crate::metadata::configs::topic_configs::is_tiered;
 use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use crate::metadata::remote::RemotePointer;
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
 
@@ -101,6 +103,11 @@ impl Survivor {
                     ..before.clone()
                 };
                 records.push(MetadataRecord::Partition { topic_id: topic.id, partition, state });
+                // A lost entry may have committed objects that this metadata does not know (TS25).
+                if is_tiered(&topic.configs) {
+                    let pointer = RemotePointer { is_frozen: true, ..self.image.remote.pointer(topic.id, partition) };
+                    records.push(MetadataRecord::RemotePointer { topic_id: topic.id, partition, pointer });
+                }
             }
         }
         records

@@ -264,6 +264,7 @@ mod tests {
     /// (H, Q and D in the compaction model).
     fn after(own: CompactionBounds, end: i64, [holes, settled, removed]: [i64; 3]) -> Option<CompactionBounds> {
         let append = Append {
+            has_remote_records: false,
             leader_epoch: 0,
             unclean_epoch: -1,
             round: 0,

@@ -346,6 +346,7 @@ impl Leader {
             high_watermark: committed.high_watermark,
             log_start: log.start,
             bounds: log.bounds,
+            has_remote_records: false,
         }
     }
 

@@ -91,6 +91,9 @@ pub struct Append {
     pub log_start: i64,
     /// The offsets up to which the leader's log has been compacted.
     pub bounds: CompactionBounds,
+    /// True if the records below `log_start` are in the remote tier. A follower that restarts its log there must first
+    /// get the log state from the leader (rule TS15 in `engine/docs/tiered-storage.md`).
+    pub has_remote_records: bool,
 }
 fields!(Append {
     leader_epoch,
@@ -103,7 +106,9 @@ fields!(Append {
     to,
     high_watermark,
     log_start,
-    bounds
+    bounds,
+    #[since(V3)]
+    has_remote_records
 });
 
 impl Append {

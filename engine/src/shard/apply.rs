@@ -12,8 +12,9 @@ use super::message::{self, Reply};
 use super::partition::Partition;
 use super::reply::ReplyTo;
 use super::storage::data_dirs::DirAssignment;
-use crate::io::YieldBudget;
+use super::tiering::remote_range;
 use crate::io::local::Notify;
+use crate::io::{Class, YieldBudget};
 use crate::limits::PARTITION_BYTES;
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::fallback_name;
@@ -21,6 +22,7 @@ use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::effective::{TopicConfig, TopicConfigResolver};
 use crate::metadata::image::Topic;
+use crate::metadata::partitions::NO_EPOCH;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
 use crate::protocol::{ErrorCode, Uuid};
 
@@ -40,6 +42,11 @@ impl ApplyQueue {
     pub(super) async fn idle(&self) {
         self.notify.wait_until(|| (!self.is_busy.get()).then_some(())).await;
     }
+}
+
+/// Returns true if a single node may lead `log`. A suspended log accepts no records, and its files may yet be restored.
+fn may_lead_alone(log: &Log) -> bool {
+    log.is_suspended() || log.remote_conflict(NO_EPOCH).is_none()
 }
 
 impl Shard {
@@ -64,6 +71,7 @@ impl Shard {
             *self.context.image.borrow_mut() = image;
             self.apply_queue.is_busy.set(false);
             self.apply_queue.notify.notify();
+            self.remote.applied.notify();
             reply.send(Reply::Apply);
         }
     }
@@ -76,6 +84,9 @@ impl Shard {
             self.remove_topics(&removed).await?;
         }
         self.removal.wait_for_free_names(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
+        // A replica must know the remote tier before it leads.
+        let pointers = delta.pointers.iter().map(|&(topic_id, partition)| PartitionId { topic_id, partition });
+        YieldBudget::new(&self.context.io).map(pointers.clone(), |id| self.apply_pointer(image, id)).await;
         let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
         let before = self.context.image();
         // In single-node mode, broker registration does not affect partition roles.
@@ -92,7 +103,45 @@ impl Shard {
         if affects_all_roles || self.cluster.is_some() && image.inherits_other_min_isr_than(&before) {
             self.update_all_roles(image).await;
         }
+        let evict = |id| {
+            self.check_single_node_tier(image, id);
+            let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+            log.into_iter().for_each(|log| self.housekeeper.apply_retention(&log, None));
+        };
+        YieldBudget::new(&self.context.io).map(pointers, evict).await;
         Ok(())
+    }
+
+    fn apply_pointer(&self, image: &MetadataImage, id: PartitionId) {
+        if let Some(partition) = self.context.partitions.borrow().get(&id) {
+            partition.log.borrow_mut().set_remote(remote_range(image, id));
+        }
+    }
+
+    /// Gives the recovered logs their remote tiers. A single node leads only those that continue theirs.
+    pub(super) fn init_remote_tiers(self: &Rc<Shard>) {
+        let image = self.context.image();
+        for &(topic_id, partition) in image.remote.pointers.keys() {
+            let id = PartitionId { topic_id, partition };
+            self.apply_pointer(&image, id);
+            self.check_single_node_tier(&image, id);
+        }
+    }
+
+    /// Makes a single node lead a partition whose pointer has changed only once its log continues the remote tier.
+    fn check_single_node_tier(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
+        let mut partitions = self.context.partitions.borrow_mut();
+        let is_leader = |it: &&mut Partition| self.cluster.is_none() && it.epoch_if_leader().is_some();
+        let Some((partition, topic)) = partitions.get_mut(&id).filter(is_leader).zip(image.topics.get(&id.topic_id))
+        else {
+            return;
+        };
+        if may_lead_alone(&partition.log.borrow()) {
+            self.lead_if_single_node(partition, topic, id);
+        } else {
+            partition.resign();
+            self.context.io.spawn(Class::Background, self.clone().resume_single_node(id, partition.log.clone()));
+        }
     }
 
     async fn apply_topics(
@@ -109,6 +158,7 @@ impl Shard {
                 let id = PartitionId { topic_id: topic.id, partition };
                 if message::owner(id, self.context.shards) == self.context.number {
                     self.apply_partition(topic, &config, id);
+                    self.apply_pointer(image, id);
                     self.update_role(image, id);
                 }
             }
@@ -135,8 +185,8 @@ impl Shard {
         self.add_partition(topic, config, log, assignment);
     }
 
-    fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
-        if self.cluster.is_none() {
+    pub(super) fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
+        if self.cluster.is_none() && may_lead_alone(&partition.log.borrow()) {
             partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
         }
     }

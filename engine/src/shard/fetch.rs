@@ -4,22 +4,30 @@
 
 mod read_log;
 mod reads;
+mod remote;
 
 use std::rc::Rc;
 
 use super::context::ShardContext;
 use super::replicas::repairs::Repairs;
 use super::storage::LogStore;
+use super::tiering::RemoteTier;
 
 /// Reads records and looks up offsets in the shard's partitions.
 pub(crate) struct Fetcher {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     repairs: Rc<Repairs>,
+    remote: Rc<RemoteTier>,
 }
 
 impl Fetcher {
-    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, repairs: &Rc<Repairs>) -> Fetcher {
-        Fetcher { context: context.clone(), store: store.clone(), repairs: repairs.clone() }
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        repairs: &Rc<Repairs>,
+        remote: &Rc<RemoteTier>,
+    ) -> Fetcher {
+        Fetcher { context: context.clone(), store: store.clone(), repairs: repairs.clone(), remote: remote.clone() }
     }
 }

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::tiering::{AdoptionEffect, TierStatus};
 use crate::coordinator;
 use crate::io::Instant;
 pub use crate::log::PartitionId;
 pub use crate::log::producers::state::ActiveProducer;
+use crate::metadata::remote::RemotePointer;
 use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::ErrorCode;
 pub use crate::record::control::EndTransactionMarker;
@@ -43,6 +45,8 @@ pub enum Request {
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
     CopyRange(RepairRange),
+    /// Returns the leader epochs and producer state before an offset, for a follower that resumes there.
+    LogState(LogStateRequest),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
@@ -76,6 +80,10 @@ pub enum Request {
     ShareInvalidate(SharePartitionIds),
     /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
+    /// Describes the tiered partitions that the shard leads.
+    RemoteStatus,
+    /// Predicts the effect of giving a partition this pointer.
+    AdoptionEffect(PartitionId, Box<RemotePointer>),
     /// Moves each partition to the data directory with the given index. Completes when the moves are accepted, not when
     /// they finish.
     MoveLogs(Vec<(PartitionId, usize)>),
@@ -101,6 +109,7 @@ impl Request {
             Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::CopyRange(range) => is_own(range.id),
+            Request::LogState(request) => is_own(request.id),
             Request::VerifyTransactions(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::WriteMarkers(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::DescribeProducers(ids) => ids.iter().all(|id| is_own(*id)),
@@ -114,7 +123,13 @@ impl Request {
             Request::ShareRelease(.., targets) | Request::ShareInvalidate(targets) => {
                 targets.ids.iter().all(|id| is_own(*id))
             }
-            Request::LogSizes | Request::Disk(_) | Request::Apply(..) | Request::Publish(_) | Request::Stop => true,
+            Request::AdoptionEffect(id, _) => is_own(*id),
+            Request::RemoteStatus
+            | Request::LogSizes
+            | Request::Disk(_)
+            | Request::Apply(..)
+            | Request::Publish(_)
+            | Request::Stop => true,
         }
     }
 }
@@ -135,6 +150,8 @@ pub enum Reply {
     ///
     /// `None` if the replica is not ready to serve its copy.
     CopyRange(Option<Vec<Bytes>>),
+    /// The encoded log state, or `None` if this replica is not the leader in that epoch or no longer has the offset.
+    LogState(Option<Bytes>),
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// One error code per marker, in request order; `NONE` on success.
@@ -155,6 +172,10 @@ pub enum Reply {
     ShareInvalidate,
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
+    /// One element per partition.
+    RemoteStatus(Vec<TierStatus>),
+    /// `None` if this broker is not the leader.
+    AdoptionEffect(Option<AdoptionEffect>),
     /// One error code per partition, in request order; `NONE` if the move was accepted.
     MoveLogs(Vec<ErrorCode>),
     /// The shard's answer to a request about disk space, such as how much it uses or how much it freed by deleting
@@ -374,6 +395,20 @@ pub struct ReadPart {
     pub records: Vec<Bytes>,
     /// True if records are available but not even the first batch fits within the size limit.
     pub exceeds_limit: bool,
+    /// The requested offset, if its records are being loaded from the remote tier. An [`Await`] for that offset ends
+    /// with the load.
+    pub loading_offset: Option<i64>,
+}
+
+/// A follower's request for the log state at an offset.
+#[derive(Debug, Clone, Copy)]
+pub struct LogStateRequest {
+    /// The partition.
+    pub id: PartitionId,
+    /// The epoch in which the receiver must be the leader.
+    pub leader_epoch: i32,
+    /// The offset at which the follower resumes.
+    pub offset: i64,
 }
 
 impl ReadPart {
@@ -388,6 +423,7 @@ impl ReadPart {
             aborted_transactions: Vec::new(),
             records: Vec::new(),
             exceeds_limit: false,
+            loading_offset: None,
         }
     }
 }

@@ -27,6 +27,7 @@ mod role;
 mod share_partitions;
 mod stats;
 pub(crate) mod storage;
+pub(crate) mod tiering;
 mod upcalls;
 mod waiters;
 
@@ -36,6 +37,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use crate::io::local::{self, Notify};
+use crate::io::store::ObjectStore;
 use crate::io::{Class, Io, YieldBudget};
 use crate::limits::{MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
 use crate::log::PartitionId;
@@ -79,6 +81,8 @@ use storage::journal_bypass::{BypassPolicy, JournalBypass};
 use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
 use storage::removal::Removal;
 use storage::{JournalDisk, LogStore};
+use tiering::RemoteTier;
+use tiering::uploads::Uploader;
 use upcalls::Upcall;
 
 /// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
@@ -114,7 +118,9 @@ pub(crate) struct Shard {
     removal: Rc<Removal>,
     pub(crate) housekeeper: Rc<Housekeeper>,
     repairs: Rc<Repairs>,
+    pub(crate) remote: Rc<RemoteTier>,
     fetcher: Rc<Fetcher>,
+    uploader: Rc<Uploader>,
     deleter: Rc<RecordDeleter>,
     coordinators: Rc<Coordinators>,
     marker_sender: Rc<MarkerSender>,
@@ -197,6 +203,8 @@ pub(crate) struct ShardStart {
     pub clock_s: u32,
     /// Shared by all shards of the node.
     pub node_events: Arc<NodeEvents>,
+    /// The object store of tiered storage, if one is configured.
+    pub remote_store: Option<Arc<dyn ObjectStore>>,
 }
 
 impl Shard {
@@ -245,8 +253,10 @@ impl Shard {
             start.max_replay_bytes,
         ));
         let repairs = Rc::new(Repairs::new(&context, &store, &router));
-        let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs));
-        let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper));
+        let remote = Rc::new(RemoteTier::new(&context, start.remote_store));
+        let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs, &remote));
+        let uploader = Rc::new(Uploader::new(&context, &store, &remote, &fetcher, &replicas));
+        let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper, &remote));
         let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
         let coordinators = Rc::new(Coordinators::new(
             &context,
@@ -287,7 +297,9 @@ impl Shard {
             removal,
             housekeeper,
             repairs,
+            remote,
             fetcher,
+            uploader,
             deleter,
             coordinators,
             marker_sender,
@@ -324,6 +336,13 @@ impl Shard {
         io.spawn(Class::Maintenance, self.scrubber.clone().run_scrubber());
         io.spawn(Class::Foreground, self.disk_quota.clone().run_disk_quota());
         io.spawn(Class::Background, self.moves.clone().run_mover());
+        self.init_remote_tiers();
+        if self.remote.client.has_store() {
+            io.spawn(Class::Background, self.uploader.clone().run());
+            if self.context.number == 0 {
+                io.spawn(Class::Maintenance, tiering::purge::run_purges(self.remote.clone()));
+            }
+        }
         if self.cluster.is_some() {
             self.init_roles();
             io.spawn(Class::Replication, self.clone().run_leader_ticks());
@@ -403,6 +422,13 @@ impl Shard {
                     reply.send(Reply::CopyRange(shard.repairs.copy_range(range).await))
                 });
             }
+            Request::LogState(request) => {
+                let shard = self.clone();
+                io.spawn(
+                    Class::CatchUp,
+                    async move { reply.send(Reply::LogState(shard.fetcher.log_state(request).await)) },
+                );
+            }
             Request::VerifyTransactions(parts) => {
                 self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }
@@ -455,6 +481,13 @@ impl Shard {
             Request::ShareInvalidate(targets) => {
                 self.shares.invalidate_shares(&targets);
                 reply.send(Reply::ShareInvalidate);
+            }
+            Request::RemoteStatus => {
+                let uploader = self.uploader.clone();
+                io.spawn(Class::Foreground, async move { reply.send(Reply::RemoteStatus(uploader.status().await)) });
+            }
+            Request::AdoptionEffect(id, next) => {
+                reply.send(Reply::AdoptionEffect(self.remote.adoption_effect(id, &next)))
             }
             Request::LogSizes => {
                 let shard = self.clone();

@@ -19,6 +19,8 @@ pub(super) enum NodeWarning {
     SpaceNotReserved,
     InodesNotReserved,
     UncleanShutdown,
+    RemoteStore,
+    RemoteObjectLost,
     BrokerUnreachable(i32),
 }
 

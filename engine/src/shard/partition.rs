@@ -21,7 +21,7 @@ use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
-use crate::log::partition::config::{CompactionConfig, LogConfig, Retention};
+use crate::log::partition::config::{CompactionConfig, LogConfig, Retention, TieringConfig};
 use crate::log::producers::state::{IncomingBatch, SequenceCheck};
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::effective::TopicConfig;
@@ -29,7 +29,7 @@ use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::end_transaction_marker;
+use crate::record::control::{EndTransactionMarker, end_transaction_marker};
 use crate::record::validate::{Append, Origin, Rejected};
 use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
 
@@ -49,6 +49,9 @@ pub(crate) struct Partition {
     allows_delete: bool,
     /// True for an internal topic, in which a coordinator stores its state.
     is_internal: bool,
+    /// True while this leader has yet to restore the markers of transactions that began in the remote tier. It accepts no
+    /// appends until then (TS17).
+    has_lost_markers: bool,
 }
 
 /// The rules against which a partition's incoming batches are validated.
@@ -149,7 +152,18 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
     // Internal topics get neither compaction nor retention: their coordinators write snapshots and delete the older
     // records themselves. A broker-wide retention limit would otherwise delete live group state.
     let (is_compacted, allows_delete) = (config.compact && !is_internal, config.delete && !is_internal);
+    let local = |limit: i64, total: i64| if limit == -2 { total } else { limit };
+    let local_retention = Retention {
+        ms: local(config.local_retention_ms, retention.ms),
+        bytes: local(config.local_retention_bytes, retention.bytes),
+        ..retention
+    };
+    // A broker's default cleanup policy can change after the topic was validated.
+    let is_compacted = is_compacted && !config.is_tiered;
     LogConfig {
+        tiering: config
+            .is_tiered
+            .then_some(TieringConfig { local_retention, is_copy_disabled: config.remote_copy_disable }),
         segment_bytes: config.segment_bytes.max(1) as u64,
         // Only sealed segments are compacted, so roll within `max.compaction.lag.ms`.
         segment_ms: if is_compacted { config.segment_ms.min(config.max_compaction_lag_ms) } else { config.segment_ms },
@@ -177,6 +191,7 @@ impl Partition {
             relaxed: false,
             allows_delete: true,
             is_internal: is_internal(&topic.name),
+            has_lost_markers: false,
         };
         partition.apply(config);
         partition
@@ -212,6 +227,18 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
+        self.has_lost_markers = !log.producers_with_lost_markers().is_empty();
+    }
+
+    pub(super) fn has_lost_markers(&self) -> bool {
+        self.has_lost_markers && self.role.is_leader
+    }
+
+    /// Appends a marker that the log has lost, whatever the size of the ISR. `None` says that no more are missing. The
+    /// caller must have checked that the marker fits in the journal.
+    pub(super) fn restore_marker(&mut self, journal: &Journal, marker: Option<EndTransactionMarker>, now_ms: i64) {
+        self.has_lost_markers = marker.is_some();
+        marker.into_iter().for_each(|marker| self.append_internal(journal, &end_transaction_marker(&marker, now_ms)));
     }
 
     /// Ends this replica's leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.
@@ -233,7 +260,7 @@ impl Partition {
     /// Returns true if this replica is the leader and can be sure that no other leader has been elected in the
     /// meantime.
     pub(crate) fn is_active_leader(&self) -> bool {
-        self.role.is_leader && self.replicated.as_ref().is_none_or(|it| it.is_active_leader())
+        self.role.is_leader && !self.has_lost_markers && self.replicated.as_ref().is_none_or(|it| it.is_active_leader())
     }
 
     /// Returns the current leader epoch, or `None` if this replica may serve reads neither as leader nor as follower.
@@ -395,7 +422,7 @@ impl Partition {
                 .expect("a validation failure must map to a Kafka error code"),
             base_offset: -1,
             log_append_time_ms: -1,
-            log_start_offset: if rejection.includes_log_start { self.log.borrow().log_start_offset() } else { -1 },
+            log_start_offset: if rejection.includes_log_start { self.log.borrow().earliest_offset() } else { -1 },
             details: Some(Box::new(RejectionDetails {
                 record_errors: rejection.record_errors,
                 message: rejection.message,
@@ -507,7 +534,7 @@ impl Partition {
         assert!(self.role.is_leader, "{}: only the leader may assign offsets", self.name);
         let committed_end = self.committed_end();
         let mut log = self.log.borrow_mut();
-        let log_start_offset = log.log_start_offset();
+        let log_start_offset = log.earliest_offset();
         let done = |base_offset, log_append_time_ms| Produced {
             error: ErrorCode::None,
             base_offset,
@@ -646,10 +673,12 @@ impl Partition {
             return ReadPart::rejected(error);
         }
         let mut log = self.log.borrow_mut();
+        let last_stable_offset = log.last_stable_offset().min(high_watermark);
         let frame = ReadPart {
             high_watermark,
-            last_stable_offset: log.last_stable_offset().min(high_watermark),
-            log_start_offset: log.log_start_offset(),
+            last_stable_offset,
+            // The local start follows a deletion in the metadata only a little later.
+            log_start_offset: log.earliest_offset().min(last_stable_offset.max(log.log_start_offset())),
             ..ReadPart::rejected(ErrorCode::None)
         };
         let (start, stable) = (frame.log_start_offset, frame.last_stable_offset);
@@ -664,7 +693,7 @@ impl Partition {
                 return ReadPart { diverging_epoch: Some((epoch, epoch_end)), ..frame };
             }
         }
-        if offset > log.log_end_offset() || offset < log.log_start_offset() {
+        if offset > log.log_end_offset() || offset < log.earliest_offset() {
             return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
         }
         frame
@@ -686,16 +715,20 @@ impl Partition {
     /// Resolves a special ListOffsets timestamp: −1 latest visible, −2 earliest, −4 earliest local, −5 latest tiered.
     /// Returns `None` for any value that needs a search of the log.
     pub(crate) fn special_offset(&self, timestamp: i64, read_committed: bool) -> Option<ListedOffset> {
+        let log = self.log.borrow();
         let offset = match timestamp {
             -1 => self.visible_end(read_committed),
-            -2 | -4 => self.log.borrow().log_start_offset(),
+            -2 => log.earliest_offset(),
+            -4 => log.earliest_offset().max(log.log_start_offset()),
+            -5 if log.has_remote_records() => log.remote().end - 1,
             -5 => -1,
             _ => return None,
         };
         let leader_epoch = match timestamp {
-            -5 => -1,
+            -5 if offset < 0 => -1,
+            -5 => log.remote().end_epoch,
             -1 => self.epoch_if_readable().unwrap_or(-1),
-            _ => self.log.borrow_mut().epochs().epoch_of(offset).unwrap_or(-1),
+            _ => log.leader_epochs().epoch_of(offset).unwrap_or(-1),
         };
         Some(ListedOffset { error: ErrorCode::None, timestamp: -1, offset, leader_epoch })
     }

@@ -29,6 +29,8 @@ pub(crate) struct PendingAwait {
     request_key: Option<RequestKey>,
     /// The per-partition lists of waiting fetches to which this fetch has been added.
     wait_lists: RefCell<Vec<Rc<Readers>>>,
+    /// Wakes the tasks in [`PendingAwait::completed`]. Created by the first of them.
+    completion: OnceCell<Notify>,
 }
 
 /// Identifies a request sent between CPU cores, as `(index of the sending core, request id assigned by that core)`.
@@ -51,6 +53,7 @@ impl PendingAwait {
             number: purgatory.added.replace(purgatory.added.get() + 1),
             request_key,
             wait_lists: RefCell::default(),
+            completion: OnceCell::new(),
         });
         purgatory.add(pending.clone());
         if let Some(request_key) = request_key {
@@ -83,6 +86,12 @@ impl PendingAwait {
             self.purgatory.awaits.borrow_mut().remove(&request_key);
         }
         reply.send(Reply::Await);
+        self.completion.get().into_iter().for_each(Notify::notify);
+    }
+
+    /// Waits until the request has been completed.
+    pub(crate) async fn completed(&self) {
+        self.completion.get_or_init(Notify::default).wait_until(|| self.is_complete().then_some(())).await;
     }
 }
 

@@ -30,6 +30,7 @@ use crate::io::{Instant, Io, RateLimiter, YieldBudget};
 use crate::limits::JOURNAL_FILES;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
+use crate::log::partition::remote::RemoteConflict;
 use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::{IsrChange, UNSAFE_RECOVERY_EPOCH_BUMP};
@@ -257,6 +258,18 @@ impl Shard {
         });
         if replicated.is_resetting {
             return;
+        }
+        let is_elected = state.leader == own && image.incarnation(own) == Some(cluster.own.incarnation);
+        match log.remote_conflict(state.unclean_epoch).filter(|_| is_elected && !replicated.replica.is_leader()) {
+            Some(RemoteConflict::MustResume(_)) => return self.spawn_log_reset(id, replicated, LogReset::FromStore),
+            Some(RemoteConflict::Diverged) => {
+                return tracing::error!(
+                    partition = &*partition.name,
+                    "this replica does not lead, because its records differ from those in the remote store; move the \
+                     leadership to another replica, or switch tiered storage off for the topic"
+                );
+            }
+            None => {}
         }
         let metadata = Metadata {
             image,

@@ -43,6 +43,7 @@ impl TestNode {
             journal_bypass: BypassPolicy::Off,
             snapshot_after_bytes: None,
             metadata_entry_bytes: None,
+            remote_store: None,
             journal_iops: None,
             min_zero_copy_bytes: None,
             descriptors: None,

@@ -9,8 +9,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
+use engine::node::remote_admin::RemoteRequest;
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
 use engine::protocol::messages::api_versions::ApiVersionsRequest;
+use engine::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
+use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
 };
@@ -21,6 +24,7 @@ use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeatur
 use engine::protocol::{Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid, next_frame, request_frame};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
+use serde::de::DeserializeOwned;
 
 use self::credentials::{Credentials, Password};
 use crate::config::host_and_port;
@@ -204,6 +208,24 @@ impl Admin {
                 read => arrived.extend_from_slice(&buffer[..read]),
             }
         }
+    }
+
+    /// Returns the id and the address of each unfenced broker.
+    pub(crate) fn brokers(&mut self) -> Result<Vec<(i32, String)>, String> {
+        self.send(&DescribeClusterRequest::default(), 1, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
+            Ok(response.brokers.iter().map(|broker| (broker.broker_id, address(&broker.host, broker.port))).collect())
+        })
+    }
+
+    /// Performs one step of a `corelog remote` command. `T` is the type that the variant of `request` names.
+    pub(crate) fn remote<T: DeserializeOwned>(&mut self, request: &RemoteRequest) -> Result<T, String> {
+        let body = serde_json::to_vec(request).expect("the request is serializable as JSON").into();
+        self.send(&CorelogRemoteStorageRequest { body }, 0, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
+            serde_json::from_slice(&response.body)
+                .map_err(|error| format!("The broker's response is not understood: {error}"))
+        })
     }
 
     pub(crate) fn quorum(&mut self) -> Result<Quorum, String> {

@@ -6,6 +6,7 @@ pub mod connect;
 pub mod generate;
 pub mod host;
 pub mod log;
+pub mod remote;
 mod status;
 
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use self::cert::CertArgs;
 use self::cluster::{ClusterCommand, MetadataCommand};
 use self::host::{DoctorArgs, TuneArgs};
 use self::log::LogCommand;
+use self::remote::RemoteCommand;
 use crate::config::Serve;
 
 const EXAMPLES: &str = "Environment:
@@ -75,6 +77,9 @@ pub enum Command {
     /// Show cluster status and manage the controller quorum
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Inspect tiered storage, and restore a cluster from its remote store
+    #[command(subcommand)]
+    Remote(RemoteCommand),
     /// Recover the controller quorum, for example after losing a majority of the controllers
     #[command(subcommand)]
     Metadata(MetadataCommand),

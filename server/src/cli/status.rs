@@ -20,7 +20,7 @@ use crate::admin::{Admin, Quorum, check_error};
 /// Maximum number of unhealthy partitions listed in the table.
 const MAX_LISTED_PARTITIONS: usize = 20;
 /// The exit status for a cluster that responds but is not healthy.
-const UNHEALTHY: u8 = 3;
+pub(super) const UNHEALTHY: u8 = 3;
 /// The role of a voter that runs on a new disk, which has no vote.
 const LOST_DISK: &str = "controller(lost disk)";
 /// The config resource type code for topics.
@@ -377,7 +377,7 @@ fn cell(value: &Option<impl ToString>) -> String {
     value.as_ref().map_or("-".to_owned(), ToString::to_string)
 }
 
-fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let widths: [usize; N] =
         std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));

@@ -70,6 +70,15 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     // A waiting fetch is charged for its frame and partitions only, so free the decoded request.
     drop(request);
     in_flight.read_all().await?;
+    // As in Kafka, a fetch with nothing to return waits for the remote store even if its own wait is shorter.
+    let until =
+        match in_flight.available_bytes() == 0 && in_flight.parts.iter().any(|it| it.result.loading_offset.is_some()) {
+            true => {
+                let wait_ms = image.broker_values(&broker.config.node.settings).number("remote.fetch.max.wait.ms");
+                until.max(now + Duration::from_millis(wait_ms as u64))
+            }
+            false => until,
+        };
     in_flight.wait_until(context, until).await?;
     in_flight.drop_revoked(context, &image);
     in_flight.trim_to_max_bytes();
@@ -256,7 +265,13 @@ impl<'a> InFlightFetch<'a> {
             if let Ok(id) = id {
                 fan_out.add(id, parts.len(), read_from(id, wanted, context.version));
             }
-            let rack_follower = id.ok().zip(rack).and_then(|(id, rack)| follower_in_rack(rack, broker, &image, id));
+            // A follower may have evicted the records that are in the remote tier, and only the leader reads that.
+            let is_local = |id: &PartitionId| wanted.offset >= image.remote.pointer(id.topic_id, id.partition).end;
+            let rack_follower = id
+                .ok()
+                .zip(rack)
+                .filter(|(id, _)| is_local(id))
+                .and_then(|(id, rack)| follower_in_rack(rack, broker, &image, id));
             parts.push(PartitionFetch {
                 id,
                 result: failed(id.err().unwrap_or(ErrorCode::None)),
@@ -434,7 +449,10 @@ impl<'a> InFlightFetch<'a> {
             let known_end = |position: &usize| {
                 let PartitionFetch { id, result, .. } = &self.parts[*position];
                 let end = if self.read_committed { result.last_stable_offset } else { result.high_watermark };
-                (id.expect("only partitions that were found in the metadata are sent to a shard"), end)
+                (
+                    id.expect("only partitions that were found in the metadata are sent to a shard"),
+                    result.loading_offset.unwrap_or(end),
+                )
             };
             let parts = group.positions.iter().map(known_end).collect();
             let request = Await { deadline, min_bytes, read_committed: self.read_committed, parts };

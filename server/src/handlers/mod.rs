@@ -22,6 +22,7 @@ pub mod producer_ids;
 pub mod quorum;
 pub mod quotas;
 pub mod records;
+pub mod remote;
 pub mod route;
 pub mod share_fetch;
 pub mod share_groups;

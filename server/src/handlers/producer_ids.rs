@@ -9,6 +9,7 @@ use std::rc::Rc;
 use engine::controller::{ControllerReply, ControllerRequest};
 use engine::coordinator::Producer;
 use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine::metadata::remote::RESTORE_PRODUCER_ID_GAP;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
@@ -105,7 +106,9 @@ async fn init_transactional(
 /// Each core hands out ids from its own block, and gets a new block from the controller when that runs out. If two
 /// requests get new blocks concurrently, the rest of one is discarded, so ids may have gaps.
 pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
-    if let Some(id) = broker.producer_ids.borrow_mut().next() {
+    // The logs that a restore has brought back may have the ids of a block from before it.
+    let is_current = |id: &i64| broker.image().next_producer_id - id < RESTORE_PRODUCER_ID_GAP / 2;
+    if let Some(id) = broker.producer_ids.borrow_mut().next().filter(is_current) {
         return Ok(id);
     }
     let mut ids = allocate(broker).await?;

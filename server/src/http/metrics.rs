@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::Instant;
+use engine::io::store::StoreErrorKind;
 use engine::memory::Class;
 use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
@@ -43,6 +44,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.replication();
     text.connections();
     text.zero_copy();
+    text.remote();
     text.node(node);
     text.process(process);
     text.out
@@ -238,6 +240,45 @@ impl Renderer<'_> {
         self.by_peer("corelog_replication_lag_records", "gauge", help, |peer| peer.lag.get().into());
         let help = "Corrupt checksum ranges repaired from another replica.";
         self.counter("corelog_repaired_ranges_total", help, |core| &core.replication.repaired_ranges);
+    }
+
+    fn remote(&mut self) {
+        let help = "Seconds per request to the remote store, whatever its outcome, by operation.";
+        self.histograms(
+            "corelog_remote_request_seconds",
+            help,
+            "operation",
+            &[
+                ("put", |core| &core.remote.put.time),
+                ("get", |core| &core.remote.get.time),
+                ("list", |core| &core.remote.list.time),
+                ("delete", |core| &core.remote.delete.time),
+            ],
+        );
+        self.counters(
+            "corelog_remote_transferred_bytes_total",
+            "Bytes written to and read from the remote store, by operation.",
+            "operation",
+            &[("put", |core| &core.remote.put.bytes), ("get", |core| &core.remote.get.bytes)],
+        );
+        let name = "corelog_remote_errors_total";
+        self.family(name, "counter", "Failed requests to the remote store, by cause.");
+        for kind in StoreErrorKind::ALL {
+            let cause = match kind {
+                StoreErrorKind::NotFound => "not_found",
+                StoreErrorKind::Corrupt => "corrupt",
+                StoreErrorKind::Denied => "denied",
+                StoreErrorKind::Unavailable => "unavailable",
+                StoreErrorKind::WrongStore => "wrong_store",
+            };
+            self.sample(name, &label("cause", cause), self.sum(|core| &core.remote.errors[kind as usize]));
+        }
+        let help = "Record bytes in the remote store, of the partitions led by this broker.";
+        self.gauge("corelog_remote_bytes", help, |core| &core.remote.bytes);
+        let help = "Bytes of sealed segments that wait for their upload, in the partitions led by this broker.";
+        self.gauge("corelog_remote_upload_lag_bytes", help, |core| &core.remote.lag_bytes);
+        let help = "Tiered partitions led by this broker that are frozen, or whose last upload or deletion failed.";
+        self.gauge("corelog_remote_stalled_partitions", help, |core| &core.remote.stalled_partitions);
     }
 
     fn zero_copy(&mut self) {
@@ -464,6 +505,7 @@ fn class_name(class: Class) -> &'static str {
         Class::Indexes => "indexes",
         Class::ReadAhead => "read_ahead",
         Class::ZeroCopy => "zero_copy",
+        Class::Remote => "remote",
         Class::RequestProcessing => "request_processing",
     }
 }

@@ -167,6 +167,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::RebalanceLeaders
         | R::RestoreLeaders(_)
         | R::RestoreVote(..)
+        | R::ChangeRemote(_)
+        | R::RestoreRemote(_)
         | R::MaintainPartitions
         | R::AnnounceNode(_)
         | R::InitScram { .. }

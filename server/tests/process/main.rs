@@ -23,3 +23,4 @@ mod operations;
 mod security;
 mod startup_errors;
 mod supervisor;
+mod tiered;

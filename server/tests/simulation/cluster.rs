@@ -15,6 +15,7 @@ use corelog::run;
 use corelog::security::listener::{ListenerConfig, Protocol};
 use corelog::security::node::{Security, SecurityConfig};
 use engine::io::Io;
+use engine::io::sim::store::SimStore;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::limits::{
     CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS,
@@ -141,6 +142,8 @@ pub(crate) struct Broker {
     /// One bit per run, lowest first: 1 uses the separate journal directory, and 0 retires it. Zero never names it.
     journal_dir_runs: Cell<u64>,
     deletion_step_bytes: Cell<u64>,
+    /// The object store of the broker's later runs.
+    pub(crate) remote_store: RefCell<Option<SimStore>>,
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
     /// Configuration of the latest run, which gives access to the per-core stats.
@@ -163,6 +166,7 @@ impl Broker {
             data_dirs: RefCell::new(DATA_DIRS.map(PathBuf::from).to_vec()),
             journal_dir: Cell::new(JOURNAL_DIRS[0]),
             journal_dir_runs: Cell::new(0),
+            remote_store: RefCell::default(),
             deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
             ready,
             failures: Rc::default(),
@@ -263,6 +267,7 @@ impl Broker {
             min_zero_copy_bytes: self.world.min_zero_copy_bytes(),
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,
+            remote_store: self.remote_store.borrow().clone().map(|store| Arc::new(store) as _),
             cluster: self.cluster.borrow().clone(),
         };
         let mut mailboxes: Vec<_> = node_mailboxes(&node).into_iter().map(Some).collect();

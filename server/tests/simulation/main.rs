@@ -118,6 +118,14 @@ const MOVING_COORDINATORS: WorkloadSpec = WorkloadSpec {
     corrupts_disk: false,
 };
 
+/// Three brokers with tiered storage and a faulty store.
+const TIERED: WorkloadSpec = WorkloadSpec {
+    test: "tiered_records_survive_store_faults",
+    run_seed: replicated::tiered::run_seed,
+    min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
+    corrupts_disk: false,
+};
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -224,6 +232,11 @@ mod cluster_seeds {
     #[test]
     fn three_brokers_keep_transactions_and_offsets() {
         check_workload(MOVING_COORDINATORS, 12);
+    }
+
+    #[test]
+    fn tiered_records_survive_store_faults() {
+        check_workload(TIERED, 8);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod scenarios;
 mod scripted;
 mod sharing;
 mod stalls;
+pub(crate) mod tiered;
 pub(crate) mod unsafe_recovery;
 mod versions;
 mod voters;
@@ -56,20 +57,20 @@ fn ms(milliseconds: u64) -> Duration {
 
 /// Runs one seed on three brokers with producers and consumers.
 pub(crate) fn run_three_brokers(seed: u64) -> Outcome {
-    run_seed(seed, 3, false)
+    run_seed(seed, 3, false, None)
 }
 
 /// Runs one seed on five brokers, of which three or all are controllers.
 pub(crate) fn run_five_brokers(seed: u64) -> Outcome {
-    run_seed(seed, 5, false)
+    run_seed(seed, 5, false, None)
 }
 
 /// Runs one seed on three brokers with transactions, both group protocols and a share group.
 pub(crate) fn run_coordinators(seed: u64) -> Outcome {
-    run_seed(seed, 3, true)
+    run_seed(seed, 3, true, None)
 }
 
-fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
+fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option<tiered::Tiering>) -> Outcome {
     let mut rng = TestRng::new(seed, 0);
     let mut faults = Faults::swarm(seed, false);
     crate::seed::add_exhaustion_faults(seed, &mut faults);
@@ -85,7 +86,8 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     let factors = *rng.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
     let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut rng);
     let mut nemesis = Nemesis::new(&cluster, &clients, rng);
-    nemesis.builds = versions::Builds::new(seed, seed % 4 == 1);
+    nemesis.builds = versions::Builds::new(seed, seed % 4 == 1 && tiering.is_none());
+    tiering.iter().for_each(|tiering| tiering.attach(&cluster, &clients));
     for broker in cluster.brokers().iter().filter(|_| seed % 5 < 3) {
         broker.set_setting("controller.auto.replace.disk", Some("true"));
     }
@@ -96,14 +98,18 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     };
     // Some seeds' faults leave hardly any time in which something can be acknowledged.
     while nemesis.faults < MIN_FAULTS || !has_enough() {
+        tiering.iter_mut().for_each(|tiering| tiering.inject_fault(&cluster));
         nemesis.inject_fault();
         if nemesis.faults > 10 * MIN_FAULTS {
             nemesis.stop_random_faults();
         }
         assert!(nemesis.faults < 20 * MIN_FAULTS, "nothing is acknowledged any more: {}", nemesis.describe_state());
     }
+    tiering.iter().for_each(tiered::Tiering::heal);
     nemesis.quiesce();
+    tiering.iter().for_each(|tiering| tiering.wait_for_uploads(&cluster));
     sweep(&cluster, &clients);
+    nemesis.tally.extend(tiering.map(|_| ("bytes read from the remote tier", tiered::bytes_read(&cluster))));
     outcome(&cluster, &clients, nemesis)
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct InvariantMonitor {
 struct MonitoredCore {
     core: WeakCore,
     /// (usage, limit) at the previous check for undrained data, the tail cache and the total.
-    held: Cell<[(usize, usize); 3]>,
+    held: Cell<[(usize, usize); 4]>,
 }
 
 impl InvariantMonitor {
@@ -81,7 +81,8 @@ fn requests(budget: &MemoryBudget) -> usize {
 impl MonitoredCore {
     /// Returns an error message if memory use exceeds a budget.
     fn find_overrun(&self, budget: &MemoryBudget) -> Option<String> {
-        let exceeded = budget.exceeded();
+        // Each pool of the remote tier admits one buffer of any size, so that class is checked with slack below.
+        let exceeded: Vec<_> = budget.exceeded().into_iter().filter(|class| *class != Class::Remote).collect();
         if !exceeded.is_empty() {
             return Some(format!("memory classes {exceeded:?} exceed their budgets"));
         }
@@ -102,6 +103,7 @@ impl MonitoredCore {
             ("undrained data", undrained, undrained, max_undrained),
             // Drained data moves to the cache, so only the sum shows whether tails are growing.
             ("the tail cache", cached, undrained + cached, max_cached),
+            ("the remote tier", budget.used(Class::Remote), budget.used(Class::Remote), limit(Class::Remote)),
             ("everything", budget.total(), budget.total(), all),
         ];
         let before = self.held.replace(held.map(|(_, _, sum, max)| (sum, max)));

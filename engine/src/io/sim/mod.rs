@@ -14,6 +14,7 @@ mod files;
 mod net;
 mod pages;
 mod random;
+pub mod store;
 #[cfg(test)]
 mod tests;
 

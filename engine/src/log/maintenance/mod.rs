@@ -9,6 +9,7 @@
 //! Each module works on one log at a time. The shard decides when the work runs.
 
 pub(crate) mod cleaner;
+pub(crate) mod log_state;
 pub(crate) mod prune;
 pub(crate) mod relocation;
 pub(crate) mod repair;

@@ -20,13 +20,13 @@ use crate::log::segment::Segment;
 use crate::record::batch::batches;
 
 /// A part of a log that retention deletes as a whole: one segment, or all batches not yet written to a segment.
-struct RetentionUnit {
-    bytes: u64,
+pub(crate) struct RetentionUnit {
+    pub bytes: u64,
     /// When the newest record was received, in milliseconds since the Unix epoch.
-    received_ms: i64,
+    pub received_ms: i64,
     /// The largest record timestamp, in milliseconds.
-    max_timestamp: i64,
-    end_offset: i64,
+    pub max_timestamp: i64,
+    pub end_offset: i64,
 }
 
 impl RetentionUnit {
@@ -42,18 +42,66 @@ impl RetentionUnit {
     }
 }
 
+impl Retention {
+    /// Returns true if the limits allow deleting `oldest`, the first part of a log of `log_bytes`. If `now_ms` is
+    /// `None`, only the size limit applies.
+    pub(crate) fn allows_deleting(self, oldest: &RetentionUnit, log_bytes: u64, now_ms: Option<i64>) -> bool {
+        let is_old = self.ms >= 0 && now_ms.is_some_and(|now_ms| oldest.age_ms(now_ms, self.by_record_time) > self.ms);
+        is_old || u64::try_from(self.bytes).is_ok_and(|bytes| log_bytes - oldest.bytes >= bytes)
+    }
+}
+
 impl Log {
+    /// Returns the limits on the records of both tiers together.
+    pub(crate) fn total_retention(&self) -> Retention {
+        self.config().retention
+    }
+
+    /// Returns the offset to which this replica may advance its local start by itself, if that is higher. A tiered log
+    /// only evicts uploaded segments, and follows the deletions that its leader has committed (TS10, TS12).
+    pub(crate) fn next_local_start(&mut self, now_ms: Option<i64>) -> Option<i64> {
+        let own = match self.config().tiering {
+            Some(tiering) => self.start_offset_for(tiering.local_retention, self.evictable_end(), now_ms),
+            None => self.retention_start_offset(now_ms),
+        };
+        own.max(self.as_later_start(self.remote().start))
+    }
+
+    /// Asks the next drain to seal the active segment of a tiered log if its records are due for upload, because the
+    /// newest is older than the local retention or the oldest is older than `segment.ms` (TS9). Returns true if so.
+    pub(crate) fn request_roll_if_old(&mut self, now_ms: i64) -> bool {
+        let Some(tiering) = self.config().tiering.filter(|tiering| !tiering.is_copy_disabled) else { return false };
+        let active = self.segments().last().filter(|segment| !segment.sealed && segment.size > 0);
+        let age_ms = |received_s: u32| now_ms - i64::from(received_s) * 1000;
+        let newest = self.undrained_chunks().last().map(|chunk| chunk.received_s).or(active.map(|it| it.received_s));
+        let oldest = active.map(|it| (now_ms - it.first_timestamp).max(age_ms(it.received_s)));
+        let oldest = oldest.or(self.undrained_chunks().next().map(|chunk| age_ms(chunk.received_s)));
+        let is_idle = newest.is_some_and(|received_s| (0..age_ms(received_s)).contains(&tiering.local_retention.ms));
+        // Old record timestamps alone would seal a busy log at every check.
+        let is_old = oldest > Some(self.config().segment_ms) && newest.is_some_and(|received_s| age_ms(received_s) > 0);
+        self.is_roll_requested |= (is_idle || is_old) && !self.is_broken();
+        self.is_roll_requested
+    }
+
+    /// Returns true if the next drain would seal a segment that can then be uploaded.
+    pub(crate) fn is_drain_due_for_upload(&self) -> bool {
+        self.is_roll_requested || self.would_drain_seal()
+    }
+
     /// Returns the new log start offset that retention requires, or `None` if nothing is due for deletion. If `now_ms`
     /// is `None`, only the size limit applies.
     pub(crate) fn retention_start_offset(&mut self, now_ms: Option<i64>) -> Option<i64> {
-        let Retention { ms, bytes, by_record_time } = self.config().retention;
-        if (ms < 0 && bytes < 0) || self.durable_end_offset() == self.log_start_offset() {
+        self.start_offset_for(self.config().retention, i64::MAX, now_ms)
+    }
+
+    /// Like [`Log::retention_start_offset`], for the limits `retention` and only for segments that end by `max_start`.
+    fn start_offset_for(&mut self, retention: Retention, max_start: i64, now_ms: Option<i64>) -> Option<i64> {
+        if (retention.ms < 0 && retention.bytes < 0) || self.durable_end_offset() == self.log_start_offset() {
             return None;
         }
         now_ms.into_iter().for_each(|now_ms| self.clamp_receive_times(now_ms));
         let is_deletable = |part: &RetentionUnit, left: u64| {
-            let is_old = ms >= 0 && now_ms.is_some_and(|now_ms| part.age_ms(now_ms, by_record_time) > ms);
-            is_old || u64::try_from(bytes).is_ok_and(|bytes| left - part.bytes >= bytes)
+            part.end_offset <= max_start && retention.allows_deleting(part, left, now_ms)
         };
         let (mut left, mut start, mut newest_ms) = (self.size_bytes(), self.log_start_offset(), 0);
         for segment in self.segments().iter() {

@@ -20,6 +20,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 
+use super::log_state::LogState;
 use super::scan::Scan;
 use crate::io::Io;
 use crate::io::fault::DiskFault;
@@ -87,8 +88,13 @@ pub(crate) async fn truncate(context: &TruncationContext<'_>, log: &SharedLog, a
 ///
 /// # Errors
 /// If the disk has failed.
-pub(crate) async fn reset(context: &TruncationContext<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
-    with_truncation_lock(context, log, reset_locked(context, log, start)).await
+pub(crate) async fn reset(
+    context: &TruncationContext<'_>,
+    log: &SharedLog,
+    start: i64,
+    state: LogState,
+) -> io::Result<()> {
+    with_truncation_lock(context, log, reset_locked(context, log, start, state)).await
 }
 
 /// Waits for any other truncation of the log to finish, then runs `work` while the log accepts no appends.
@@ -99,7 +105,7 @@ async fn with_truncation_lock<T>(context: &TruncationContext<'_>, log: &SharedLo
     result
 }
 
-async fn reset_locked(context: &TruncationContext<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+async fn reset_locked(context: &TruncationContext<'_>, log: &SharedLog, start: i64, state: LogState) -> io::Result<()> {
     let is_quiescent = || {
         let log = log.borrow();
         log.is_deleted() || log.is_quiescent() && log.pending_start_offset() == log.log_start_offset()
@@ -109,7 +115,7 @@ async fn reset_locked(context: &TruncationContext<'_>, log: &SharedLog, start: i
         let guard = drain::lock(log, context.slots).await;
         let is_done = is_quiescent();
         if is_done && !log.borrow().is_deleted() {
-            log.borrow_mut().reset(start);
+            log.borrow_mut().reset(start, state.epochs.clone(), state.producers.clone());
             context.opened.invalidate(log.borrow().id);
         }
         drain::unlock(guard, context.slots);
@@ -324,7 +330,7 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
 /// snapshot and replays the batches after it.
 ///
 /// Corrupt batches are skipped. The second return value is the offset of the first corrupt batch, if any.
-async fn producers_at(
+pub(super) async fn producers_at(
     io: &Io,
     opened: &OpenSegments,
     dir: &std::path::Path,

@@ -15,6 +15,17 @@ pub(crate) struct LogConfig {
     pub retention: Retention,
     /// The compaction settings; `None` if the topic is not compacted.
     pub compaction: Option<CompactionConfig>,
+    /// The settings of tiered storage; `None` if the topic is not tiered.
+    pub tiering: Option<TieringConfig>,
+}
+
+/// A tiered topic's settings. [`LogConfig::retention`] then applies to both tiers together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TieringConfig {
+    /// The limits beyond which uploaded segments leave the local disk.
+    pub local_retention: Retention,
+    /// True if no more segments are uploaded (`remote.log.copy.disable`).
+    pub is_copy_disabled: bool,
 }
 
 impl Default for LogConfig {
@@ -26,6 +37,7 @@ impl Default for LogConfig {
             segment_index_bytes: 10 << 20,
             retention: Retention::UNLIMITED,
             compaction: None,
+            tiering: None,
         }
     }
 }

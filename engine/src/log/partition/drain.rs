@@ -54,9 +54,24 @@ pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io
         return Ok(());
     }
     let guard = lock(log, slots).await;
-    let result = drain_locked(io, log, slots).await;
+    let mut result = drain_locked(io, log, slots).await;
+    if result.is_ok() && log.borrow().is_roll_requested {
+        result = seal(io, log, slots).await;
+    }
+    log.borrow_mut().is_roll_requested = false;
     unlock(guard, slots);
     result
+}
+
+/// Seals the active segment, unless it is empty or batches are being written to it directly.
+async fn seal(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
+    open_active(io, log, slots).await?;
+    let (is_due, end) = {
+        let log = log.borrow();
+        let has_batches = log.segments.active.as_ref().is_some_and(|active| active.segment.size > 0);
+        (has_batches && !log.deleted && !log.is_bypassing(), log.drained_end_offset)
+    };
+    if is_due { roll(io, log, end).await } else { Ok(()) }
 }
 
 /// Waits for exclusive use of the log's segment files, which lasts until the guard is dropped.

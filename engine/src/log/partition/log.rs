@@ -26,6 +26,7 @@ use super::activity::{Activities, Activity};
 use super::config::LogConfig;
 use super::direct::BypassQueue;
 use super::directory::DirOwnership;
+use super::remote::RemoteRange;
 use super::segments::Segments;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
@@ -136,6 +137,10 @@ pub struct Log {
     ///
     /// Once that checkpoint is durable, this amount is subtracted from `extent_bytes`, the total not yet checkpointed.
     pub(super) flushed_extent_bytes: u64,
+    /// The offsets of the remote tier. Boxed to keep other logs small.
+    pub(super) remote: Option<Box<RemoteRange>>,
+    /// True if the next drain must end by sealing the active segment, so that it can be uploaded.
+    pub(in crate::log) is_roll_requested: bool,
 }
 
 /// Names one of the two lists in which each CPU core keeps its dirty logs, meaning those with pending background work.
@@ -230,6 +235,8 @@ impl Log {
             average_backlog: 0,
             extent_bytes: 0,
             flushed_extent_bytes: 0,
+            remote: None,
+            is_roll_requested: false,
         }
     }
 
@@ -737,7 +744,9 @@ impl Log {
             self.log_start_offset <= self.durable_end_offset,
             "the log start offset must not pass the end of the durable records"
         );
-        self.epochs.truncate_from_start(self.log_start_offset);
+        // A follower may evict before its metadata shows the upload.
+        let kept_from = if self.is_tiered() { self.remote().start } else { i64::MAX };
+        self.epochs.truncate_from_start(kept_from.min(self.log_start_offset));
         // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
         self.corrupt_ranges.retain(|range| range.1 > start || range.1 > drained);
@@ -895,7 +904,7 @@ impl Log {
     /// - The segments cannot be written.
     /// - A compaction or truncation is running.
     pub(crate) fn needs_housekeeping(&self) -> bool {
-        let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
+        let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0 || self.is_roll_requested;
         let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.is_bypassing();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
     }
@@ -1171,11 +1180,11 @@ impl Log {
         self.check_ends();
     }
 
-    /// Empties the log and restarts it at offset `start`.
+    /// Empties the log and restarts it at offset `start`, with the leader `epochs` and `producers` before that offset.
     ///
     /// The log's old entries remain in the write-ahead journal, each tagged with an epoch. This increments that epoch,
     /// so that crash recovery ignores them once a checkpoint has saved the reset.
-    pub(in crate::log) fn reset(&mut self, start: i64) {
+    pub(in crate::log) fn reset(&mut self, start: i64, epochs: LeaderEpochs, producers: ProducerChanges) {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is reset",
@@ -1186,8 +1195,9 @@ impl Log {
         self.truncations = (self.truncations.0 + 1, self.truncations.0 + 1);
         self.segments.remove_first(self.segments.len());
         (self.log_start_offset, self.pending_start_offset, self.drained_end_offset) = (start, start, start);
-        (self.tail, self.epochs, self.corrupt_ranges, self.bounds) = Default::default();
-        self.producers.reset_to(ProducerChanges::default());
+        (self.tail, self.corrupt_ranges, self.bounds) = Default::default();
+        self.epochs = epochs;
+        self.producers.reset_to(producers);
         self.suspended = false;
         self.rebuild_state_to(start);
     }

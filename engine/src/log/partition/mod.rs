@@ -20,6 +20,7 @@ pub(crate) mod drain;
 mod log;
 pub(crate) mod open_files;
 pub(crate) mod reader;
+pub(crate) mod remote;
 pub(crate) mod replication;
 pub(crate) mod segments;
 pub(crate) mod tail;

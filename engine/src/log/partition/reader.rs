@@ -764,7 +764,8 @@ async fn next_candidate(
     }
 }
 
-async fn first_in_batch(
+/// Returns the first record of `batch` at or above offset `start` with a timestamp of at least `target`.
+pub(crate) async fn first_in_batch(
     batch: &BatchView<'_>,
     target: i64,
     start: i64,

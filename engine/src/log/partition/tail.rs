@@ -167,7 +167,7 @@ fn size_before(chunk: &Chunk, offset: i64) -> usize {
 
 /// Collects batches for a read, up to a size limit. Small slices are copied, because each would otherwise keep its
 /// whole buffer alive until the response is sent.
-pub(super) struct BatchCollector {
+pub(crate) struct BatchCollector {
     chunks: Vec<Bytes>,
     /// The most recently collected small batches, copied so that they do not keep a large buffer alive. In the result
     /// they come after everything in `chunks`.
@@ -180,24 +180,24 @@ pub(super) struct BatchCollector {
 impl BatchCollector {
     /// Creates a collector for up to `max_bytes`. With `at_least_one`, the first batch is accepted even if it is
     /// larger.
-    pub(super) fn new(max_bytes: usize, at_least_one: bool) -> BatchCollector {
+    pub(crate) fn new(max_bytes: usize, at_least_one: bool) -> BatchCollector {
         BatchCollector { chunks: Vec::new(), copied: BytesMut::new(), bytes: 0, max_bytes, at_least_one }
     }
 
     /// Returns true if no batch has been collected.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     /// Returns the collected batches, in order.
-    pub(super) fn into_chunks(mut self) -> Vec<Bytes> {
+    pub(crate) fn into_chunks(mut self) -> Vec<Bytes> {
         self.flush_copies();
         self.chunks
     }
 
     /// Adds the record batches in `bytes` to the read's result, skipping those entirely below `offset`. `base_offset`
     /// is the first offset in `bytes`. Stops and returns false when the read's size limit is reached.
-    pub(super) fn take(&mut self, bytes: &Bytes, base_offset: i64, offset: i64) -> bool {
+    pub(crate) fn take(&mut self, bytes: &Bytes, base_offset: i64, offset: i64) -> bool {
         let fits_entirely = base_offset >= offset && self.bytes + bytes.len() <= self.max_bytes;
         if fits_entirely {
             self.add(bytes.clone());

@@ -91,7 +91,7 @@ impl LeaderEpochs {
         LeaderEpochs(self.0.iter().copied().filter(|(_, start)| *start < offset).collect())
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32_le(self.0.len() as u32);
         for (epoch, start) in &self.0 {
             out.put_i32_le(*epoch);
@@ -99,7 +99,7 @@ impl LeaderEpochs {
         }
     }
 
-    pub(super) fn decode(bytes: &mut &[u8]) -> Option<LeaderEpochs> {
+    pub(in crate::log) fn decode(bytes: &mut &[u8]) -> Option<LeaderEpochs> {
         let count = bytes.try_get_u32_le().ok()? as usize;
         let entry = |bytes: &mut &[u8]| Some((bytes.try_get_i32_le().ok()?, bytes.try_get_i64_le().ok()?));
         if bytes.len() < count * 12 {

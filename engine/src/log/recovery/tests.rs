@@ -272,13 +272,13 @@ fn missing_files_are_detected() {
     let missing = |files: &[u64], contents: &[CheckpointContents]| {
         let files = files.iter().map(|sequence| Writer::new(*sequence, None).file(&[])).collect();
         let contents = contents.to_vec();
-        with_files(files, async move |_, files| missing(&files, &contents).into_iter().collect::<Vec<_>>())
+        with_files(files, async move |_, files| missing(&files, &contents).into_iter().collect::<Vec<u64>>())
     };
-    assert_eq!(missing(&[4, 5], &[contents(4, false)]), []);
+    assert_eq!(missing(&[4, 5], &[contents(4, false)]), [0_u64; 0]);
     assert_eq!(missing(&[5, 7], &[contents(4, false)]), [4, 6]);
     assert_eq!(missing(&[], &[contents(4, false)]), [4], "the file was started before the checkpoint was written");
-    assert_eq!(missing(&[], &[contents(4, true)]), [], "a clean shutdown starts no new file");
-    assert_eq!(missing(&[], &[]), [], "a journal without a checkpoint has acknowledged nothing");
+    assert_eq!(missing(&[], &[contents(4, true)]), [0_u64; 0], "a clean shutdown starts no new file");
+    assert_eq!(missing(&[], &[]), [0_u64; 0], "a journal without a checkpoint has acknowledged nothing");
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub(crate) const ENTRY_BYTES: usize = 34;
 const VERSION: i16 = 0;
 
 impl AbortedTransaction {
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i16(VERSION);
         out.put_i64(self.producer_id);
         out.put_i64(self.first_offset);

@@ -211,6 +211,14 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     ("listener.security.protocol.map", "The security protocol of each listener, as a list of LISTENER:PROTOCOL."),
     ("listeners", "The names and addresses of the listeners on which the broker accepts connections."),
+    (
+        "local.retention.bytes",
+        "The bytes per partition of a tiered topic that stay on the local disk after their upload. -2 means retention.bytes.",
+    ),
+    (
+        "local.retention.ms",
+        "How long the records of a tiered topic stay on the local disk after their upload. -2 means retention.ms.",
+    ),
     ("log.cleaner.backoff.ms", "How long the log cleaner sleeps when there is nothing to compact."),
     (
         "log.cleaner.dedupe.buffer.size",
@@ -250,6 +258,8 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "log.index.size.max.bytes",
         "The index size at which a new segment is rolled. The default for the topic config segment.index.bytes.",
     ),
+    ("log.local.retention.bytes", "The default for the topic config local.retention.bytes."),
+    ("log.local.retention.ms", "The default for the topic config local.retention.ms."),
     (
         "log.message.timestamp.after.max.ms",
         "How far a record's timestamp may be ahead of the broker's clock. The default for the topic config \
@@ -344,9 +354,39 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("quota.window.num", "The number of sample windows used to measure usage for client quotas."),
     ("quota.window.size.seconds", "The length of each sample window for client quotas."),
     (
-        "remote.storage.enable",
-        "Whether the topic uses tiered storage. Corelog has no tiered storage and accepts only 'false'.",
+        "remote.backup.interval.ms",
+        "The interval at which changed metadata and group offsets are saved in the remote store.",
     ),
+    (
+        "remote.fetch.max.wait.ms",
+        "How long a fetch with nothing to return waits for the remote store, if its own wait is shorter.",
+    ),
+    ("remote.list.offsets.request.timeout.ms", "How long an offset lookup by timestamp waits for the remote store."),
+    ("remote.log.copy.disable", "Whether uploads of this tiered topic are stopped. Reads and retention continue."),
+    (
+        "remote.log.delete.on.disable",
+        "Must be true to switch tiered storage off, which deletes the topic's remote records.",
+    ),
+    (
+        "remote.log.manager.copier.thread.pool.size",
+        "The number of partitions that a broker uploads at a time; at least one per shard.",
+    ),
+    (
+        "remote.log.manager.copy.max.bytes.per.second",
+        "The maximum rate at which a broker writes to the remote store, in bytes per second.",
+    ),
+    (
+        "remote.log.manager.expiration.thread.pool.size",
+        "The number of deletions and listings that a broker has in flight; at least one per shard.",
+    ),
+    (
+        "remote.log.manager.fetch.max.bytes.per.second",
+        "The maximum rate at which a broker reads from the remote store, in bytes per second.",
+    ),
+    ("remote.log.manager.task.interval.ms", "The interval at which a leader uploads a partition's sealed segments."),
+    ("remote.log.reader.threads", "A quarter of the reads from the remote store that a broker has in flight."),
+    ("remote.log.storage.system.enable", "Whether topics can use tiered storage. --remote-store sets it to true."),
+    ("remote.storage.enable", "Whether the topic's sealed segments are uploaded to the remote store."),
     (
         "replica.alter.log.dirs.io.max.bytes.per.second",
         "The maximum rate at which partitions are moved between data directories, in bytes per second.",
@@ -551,8 +591,6 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("group.streams.num.standby.replicas", "The default number of standby replicas per task in streams groups."),
     ("index.interval.bytes", "The number of log bytes between two offset index entries."),
     ("interval.ms", "The interval at which clients push the metrics of this subscription."),
-    ("local.retention.bytes", "The number of bytes per partition retained on local disk with tiered storage."),
-    ("local.retention.ms", "How long records are retained on local disk with tiered storage."),
     ("log.cleaner.io.buffer.load.factor", "The maximum load factor of the log cleaner's deduplication buffer."),
     ("log.cleaner.io.buffer.size", "The memory for the log cleaner's I/O buffers, in bytes."),
     ("log.cleaner.threads", "The number of log cleaner threads."),
@@ -566,16 +604,6 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "log.index.interval.bytes",
         "The number of log bytes between two offset index entries. The default for the topic config \
          index.interval.bytes.",
-    ),
-    (
-        "log.local.retention.bytes",
-        "The number of bytes per partition retained on local disk with tiered storage. The default for the topic \
-         config local.retention.bytes.",
-    ),
-    (
-        "log.local.retention.ms",
-        "How long records are retained on local disk with tiered storage. The default for the topic config \
-         local.retention.ms.",
     ),
     ("log.preallocate", "Whether new segment files are preallocated. The default for the topic config preallocate."),
     (
@@ -597,29 +625,10 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("principal.builder.class", "The class that derives the principal of an authenticated client."),
     ("producer.purgatory.purge.interval.requests", "The purge interval of the Produce purgatory, in requests."),
     ("queued.max.requests", "The maximum number of requests queued for the request handler threads."),
-    ("remote.fetch.max.wait.ms", "How long a fetch waits for tiered storage."),
-    ("remote.list.offsets.request.timeout.ms", "How long ListOffsets waits for tiered storage."),
-    ("remote.log.copy.disable", "Whether copying this topic's segments to tiered storage is disabled."),
-    ("remote.log.delete.on.disable", "Whether a topic's remote data is deleted when its tiered storage is disabled."),
     (
         "remote.log.index.file.cache.total.size.bytes",
         "The size of the local cache for index files from tiered storage.",
     ),
-    ("remote.log.manager.copier.thread.pool.size", "The number of threads that copy segments to tiered storage."),
-    (
-        "remote.log.manager.copy.max.bytes.per.second",
-        "The maximum rate of copying to tiered storage, in bytes per second.",
-    ),
-    (
-        "remote.log.manager.expiration.thread.pool.size",
-        "The number of threads that delete expired segments from tiered storage.",
-    ),
-    (
-        "remote.log.manager.fetch.max.bytes.per.second",
-        "The maximum rate of reading from tiered storage, in bytes per second.",
-    ),
-    ("remote.log.reader.threads", "The number of threads that read from tiered storage."),
-    ("remote.log.storage.system.enable", "Whether tiered storage is enabled on the broker."),
     ("replica.fetch.backoff.ms", "How long a follower waits after a fetch error."),
     ("replica.fetch.max.bytes", "The maximum number of bytes that a follower fetches per partition."),
     ("replica.fetch.min.bytes", "The minimum number of bytes that a follower's fetch waits for."),

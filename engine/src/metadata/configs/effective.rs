@@ -56,6 +56,16 @@ pub(crate) struct TopicConfig {
     pub min_cleanable_dirty_ratio: f64,
     /// Whether produce requests are acknowledged before the flush (`durability` is `relaxed`).
     pub durability_relaxed: bool,
+    /// `remote.storage.enable`.
+    pub is_tiered: bool,
+    /// `remote.log.copy.disable`.
+    pub remote_copy_disable: bool,
+    /// `remote.log.delete.on.disable`.
+    pub remote_delete_on_disable: bool,
+    /// `local.retention.ms`; -2 means `retention_ms`.
+    pub local_retention_ms: i64,
+    /// `local.retention.bytes`; -2 means `retention_bytes`.
+    pub local_retention_bytes: i64,
 }
 
 impl TopicConfig {
@@ -93,6 +103,11 @@ impl TopicConfig {
             max_compaction_lag_ms: values.long("max.compaction.lag.ms"),
             min_cleanable_dirty_ratio: values.double("min.cleanable.dirty.ratio"),
             durability_relaxed: values.text(topic_configs::DURABILITY).trim() == "relaxed",
+            is_tiered: topic_configs::is_tiered(own),
+            remote_copy_disable: values.text("remote.log.copy.disable").trim().eq_ignore_ascii_case("true"),
+            remote_delete_on_disable: values.text("remote.log.delete.on.disable").trim().eq_ignore_ascii_case("true"),
+            local_retention_ms: values.long("local.retention.ms"),
+            local_retention_bytes: values.long("local.retention.bytes"),
         }
     }
 }

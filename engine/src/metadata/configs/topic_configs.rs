@@ -2,7 +2,7 @@
 //!
 //! The table is that of Kafka 4.1's `LogConfig.java`, without `internal.segment.bytes` and with Corelog's
 //! [`DURABILITY`] and [`RETENTION_TIME`]. Configs without an effect are stored and reported because tools set them (see
-//! `super::config_docs::IGNORED`). Enabling tiered storage is rejected.
+//! `super::config_docs::IGNORED`).
 
 use std::collections::BTreeMap;
 
@@ -140,7 +140,6 @@ pub(crate) fn find(name: &str) -> Option<&'static TopicConfigDef> {
 /// Returns the error message for the client.
 pub(crate) fn check(settings: &BTreeMap<String, String>) -> Result<(), String> {
     check_each(settings)?;
-    check_unsupported(settings)?;
     check_compaction_lags(settings)
 }
 
@@ -155,14 +154,9 @@ pub(crate) fn check_each(settings: &BTreeMap<String, String>) -> Result<(), Stri
     Ok(())
 }
 
-fn check_unsupported(settings: &BTreeMap<String, String>) -> Result<(), String> {
-    let remote = settings.get("remote.storage.enable");
-    if remote.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")) {
-        return Err("Tiered Storage functionality is disabled in the broker. \
-                    Topic cannot be configured with remote log storage."
-            .to_owned());
-    }
-    Ok(())
+/// Returns true if a topic with these configs of its own has `remote.storage.enable=true`.
+pub(crate) fn is_tiered(settings: &BTreeMap<String, String>) -> bool {
+    settings.get("remote.storage.enable").is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
 fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), String> {
@@ -207,7 +201,6 @@ mod tests {
         };
         check(&[("cleanup.policy", "compact,delete"), ("retention.ms", "-1")]).expect("valid settings");
         assert_eq!(check(&[("nosuch", "1")]), Err("Unknown topic config name: nosuch".to_owned()));
-        check(&[("remote.storage.enable", "true")]).expect_err("tiered storage is rejected");
         for name in ["unclean.leader.election.enable", "remote.log.copy.disable", "remote.log.delete.on.disable"] {
             check(&[(name, "true")]).expect("the config is accepted");
         }

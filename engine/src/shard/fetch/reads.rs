@@ -12,11 +12,14 @@ use futures_lite::future::{poll_once, zip};
 
 use super::Fetcher;
 use crate::io::YieldBudget;
+use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadOutcome, TimedOffset, TimestampQuery};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, TimedOffset, TimestampQuery};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
-use crate::shard::message::{Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
+use crate::shard::message::{
+    Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, LogStateRequest, Read, ReadFrom, ReadPart,
+};
 use crate::shard::purgatory::PendingAwait;
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
@@ -34,10 +37,15 @@ const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 impl Fetcher {
     pub(in crate::shard) async fn wait_for_records(&self, wait: Await, pending: &Rc<PendingAwait>) {
         let yield_budget = YieldBudget::new(&self.context.io);
+        let mut loads = Vec::new();
         for (id, seen_end) in &wait.parts {
             yield_budget.spend(1).await;
             if pending.is_complete() {
                 return;
+            }
+            if self.is_remote(*id, *seen_end) {
+                loads.push((*id, *seen_end));
+                continue;
             }
             let mut partitions = self.context.partitions.borrow_mut();
             let waits = partitions
@@ -46,6 +54,9 @@ impl Fetcher {
             if !waits {
                 return pending.complete();
             }
+        }
+        if !loads.is_empty() {
+            Box::pin(self.wait_for_loads(&loads, pending)).await;
         }
     }
 
@@ -142,10 +153,17 @@ impl Fetcher {
         let bound = visible.min(committed_end);
         let max_bytes = left.min(from.max_bytes);
         loop {
+            if log.borrow().is_remote(from.offset) {
+                let bounds = ReadBounds { offset: from.offset, end_offset: bound, max_bytes, at_least_one };
+                return self.read_remote(from.id, bounds, read_committed, frame);
+            }
             let removed_below = log.borrow().tombstones_removed_below();
             let found = self.read_log_at_low_priority(&log, from.offset, bound, max_bytes, at_least_one).await;
-            if let Some(error) = self.check_read_still_valid(&log, epoch, from.offset) {
-                return ReadPart::rejected(error);
+            match self.check_read_still_valid(&log, epoch, from.offset) {
+                // The segment was evicted during the read.
+                Some(ErrorCode::OffsetOutOfRange) if log.borrow().is_remote(from.offset) => continue,
+                Some(error) => return ReadPart::rejected(error),
+                None => {}
             }
             let records = match found {
                 Ok(ReadOutcome::Batches(records)) => records,
@@ -157,8 +175,11 @@ impl Fetcher {
                 true => self.with_aborted(from, &log, records, &frame).await,
                 false => ReadPart { records, ..frame.clone() },
             };
-            if let Some(error) = self.check_read_still_valid(&log, epoch, from.offset) {
-                return ReadPart::rejected(error);
+            match self.check_read_still_valid(&log, epoch, from.offset) {
+                // The segment was evicted during the read.
+                Some(ErrorCode::OffsetOutOfRange) if log.borrow().is_remote(from.offset) => continue,
+                Some(error) => return ReadPart::rejected(error),
+                None => {}
             }
             // Read again if compaction removed abort information for this range meanwhile: the aborted records were
             // removed with it.
@@ -234,7 +255,11 @@ impl Fetcher {
             (partition.log.clone(), end)
         };
         let target = if part.timestamp == -3 { TimestampQuery::Max } else { TimestampQuery::AtOrAfter(part.timestamp) };
-        match reader::find_by_time(&self.context.io, &log, &self.store.open_segments, target, end).await {
+        let found = match self.find_by_time(&log, target, end).await {
+            Ok(found) => found,
+            Err(error) => return unknown(error),
+        };
+        match found {
             _ if log.borrow().is_deleted() => unknown(ErrorCode::UnknownTopicOrPartition),
             Ok(Some(TimedOffset { timestamp, offset, leader_epoch })) => {
                 ListedOffset { error: ErrorCode::None, timestamp, offset, leader_epoch }
@@ -249,6 +274,50 @@ impl Fetcher {
                 unknown(ErrorCode::KafkaStorageError)
             }
         }
+    }
+
+    /// Searches both tiers. The outer error is that of the remote tier, and the inner one that of the local disk.
+    async fn find_by_time(
+        &self,
+        log: &SharedLog,
+        query: TimestampQuery,
+        end: i64,
+    ) -> Result<io::Result<Option<TimedOffset>>, ErrorCode> {
+        let search_local = || reader::find_by_time(&self.context.io, log, &self.store.open_segments, query, end);
+        loop {
+            let (id, local_start) = (log.borrow().id, log.borrow().log_start_offset());
+            let found = match query {
+                TimestampQuery::AtOrAfter(target) => match Box::pin(self.find_remote_by_time(log, target)).await? {
+                    Some(found) => return Ok(Ok(Some(found))),
+                    None => search_local().await,
+                },
+                TimestampQuery::Max => match (search_local().await, self.remote.pointer(id).max_timestamp) {
+                    (Ok(local), greatest) if local.is_none_or(|local| local.timestamp <= greatest) => {
+                        Ok(Box::pin(self.find_remote_by_time(log, greatest)).await?.or(local))
+                    }
+                    (local, _) => local,
+                },
+            };
+            // Neither search has covered the records that were evicted in the meantime.
+            if !log.borrow().is_remote(local_start) {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Returns the encoded log state for a follower that resumes at an offset (TS15).
+    pub(in crate::shard) async fn log_state(&self, request: LogStateRequest) -> Option<bytes::Bytes> {
+        let LogStateRequest { id, leader_epoch, offset } = request;
+        let log = self.context.partitions.borrow().get(&id)?.log.clone();
+        let is_valid = || self.context.leads_in(id) == Some(leader_epoch) && offset <= log.borrow().log_start_offset();
+        is_valid().then_some(())?;
+        let state = LogState::at(&self.context.io, &self.store.open_segments, &log, offset).await;
+        if let Err(error) = &state
+            && offset == log.borrow().log_start_offset()
+        {
+            tracing::warn!(partition = %log.borrow().name, "cannot give a new follower the producer state: {error}");
+        }
+        state.ok().filter(|_| is_valid()).map(|state| state.encode())
     }
 
     pub(in crate::shard) fn epoch_end(&self, part: &EpochEnd) -> EpochEndResult {

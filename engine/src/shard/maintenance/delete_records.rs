@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::{Instant, YieldBudget};
 use crate::log::partition::SharedLog;
 use crate::protocol::ErrorCode;
@@ -13,12 +14,14 @@ use crate::shard::message::{DeleteRecords, DeletedRecords, PartitionId};
 use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::storage::housekeeping::Housekeeper;
+use crate::shard::tiering::RemoteTier;
 
 /// Advances log start offsets for DeleteRecords requests and for coordinators.
 pub(crate) struct RecordDeleter {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     housekeeper: Rc<Housekeeper>,
+    remote: Rc<RemoteTier>,
 }
 
 impl RecordDeleter {
@@ -26,8 +29,14 @@ impl RecordDeleter {
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
         housekeeper: &Rc<Housekeeper>,
+        remote: &Rc<RemoteTier>,
     ) -> RecordDeleter {
-        RecordDeleter { context: context.clone(), store: store.clone(), housekeeper: housekeeper.clone() }
+        RecordDeleter {
+            context: context.clone(),
+            store: store.clone(),
+            housekeeper: housekeeper.clone(),
+            remote: remote.clone(),
+        }
     }
 
     /// Handles DeleteRecords by advancing the log start offsets of the requested partitions. Writes all new offsets to
@@ -87,6 +96,11 @@ impl RecordDeleter {
             Ok((partition.log.clone(), new_start(partition)?))
         };
         let (mut log, mut start) = find()?;
+        // The log start offset of a tiered partition is in the metadata, and every replica follows that.
+        if let Some(epoch) = self.context.leads_in(id).filter(|_| log.borrow().is_tiered()) {
+            self.remote.request(RemoteChange::Pointer(id, epoch, PointerChange::RaiseStart(start)));
+            return Ok((log, start));
+        }
         if start <= log.borrow().log_start_offset() {
             return Ok((log, start));
         }
@@ -102,8 +116,16 @@ impl RecordDeleter {
 
     /// Waits until the log start offset is at least `offset` on all in-sync replicas.
     async fn wait_for_deletion(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
+        let id = log.borrow().id;
+        if let Some(epoch) = self.context.leads_in(id).filter(|_| log.borrow().is_tiered()) {
+            let raised = self.remote.raise_start(id, epoch, offset, deadline).await;
+            return raised.map_or_else(DeletedRecords::rejected, |low_watermark| DeletedRecords {
+                error: ErrorCode::None,
+                low_watermark,
+            });
+        }
         let advanced = self.store.log_start_advanced.wait_until(|| {
-            let (id, partitions) = (log.borrow().id, self.context.partitions.borrow());
+            let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&id) else {
                 return Some(DeletedRecords::rejected(ErrorCode::UnknownTopicOrPartition));
             };

@@ -79,6 +79,8 @@ impl Shard {
         else {
             return not_ready;
         };
+        // Only a log that restarts at offset 0 needs no state from the leader.
+        let fallback_start = if append.has_remote_records { 0 } else { append.log_start };
         let log = partition.log.borrow();
         // A log that has lost records must not report its position to a leader until the lost part has been truncated,
         // where that is allowed.
@@ -89,7 +91,7 @@ impl Shard {
         if replicated.replica.is_unknown_to_leaders() && has_lost_some {
             if replicated.replica.may_discard_log() {
                 let at = log.first_corrupt_offset().unwrap_or(log.log_end_offset());
-                self.spawn_log_reset(id, replicated, LogReset::Truncate { at, fallback_start: append.log_start });
+                self.spawn_log_reset(id, replicated, LogReset::Truncate { at, fallback_start });
             }
             return not_ready;
         }
@@ -106,7 +108,11 @@ impl Shard {
         let (next, from) = match step {
             Step::Done => (NextStep::Done, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
-            Step::Truncate(at) => (start_reset(LogReset::Truncate { at, fallback_start: append.log_start }), None),
+            Step::Truncate(at) => (start_reset(LogReset::Truncate { at, fallback_start }), None),
+            Step::Empty(start) if append.has_remote_records && start > 0 => {
+                let (leader, leader_epoch) = (leader_link.broker(), append.leader_epoch);
+                (start_reset(LogReset::FromLeader { leader, leader_epoch, start }), None)
+            }
             Step::Empty(start) => (start_reset(LogReset::Empty(start)), None),
             Step::Inherit(bounds) => (start_reset(LogReset::Inherit(bounds)), None),
             Step::Contradicts(at) => {

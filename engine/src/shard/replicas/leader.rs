@@ -151,7 +151,11 @@ impl Shard {
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
-        let mut append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
+        let mut append = Append {
+            first_batch,
+            has_remote_records: log.has_remote_records(),
+            ..replica.send(link.broker, offsets.start..end, view(&log))
+        };
         if planted!(AppendByBase)
             && let Some(batch) = first
         {

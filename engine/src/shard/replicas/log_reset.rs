@@ -14,18 +14,27 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::or;
+
 use super::{Replicated, view};
 use crate::io::Class;
 use crate::io::fault::DiskFault;
+use crate::log::maintenance::log_state::LogState;
 use crate::log::maintenance::truncation;
 use crate::log::partition::SharedLog;
 use crate::log::partition::activity::Activity;
+use crate::log::partition::remote::RemoteConflict;
 use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::MetadataDelta;
+use crate::metadata::partitions::NO_EPOCH;
 use crate::shard::Shard;
+use crate::shard::message::{LogStateRequest, Reply, Request};
 
 /// Delay before a failed truncation or reset of a follower's log may be retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a replica waits for the log state with which it resumes. It applies no metadata in the meantime.
+const STATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A change that a follower must make to its log before it can continue replicating.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +46,14 @@ pub(super) enum LogReset {
         fallback_start: i64,
     },
     Empty(i64),
+    /// Empty the log and restart it at offset `start`, with the log state that the leader has there (TS15).
+    FromLeader {
+        leader: i32,
+        leader_epoch: i32,
+        start: i64,
+    },
+    /// Empty the log and restart it at the end of the remote tier, before this replica leads (TS16).
+    FromStore,
     Inherit(CompactionBounds),
 }
 
@@ -81,10 +98,48 @@ impl Shard {
                     self.housekeeper.wait_for_checkpoint(log).await
                 }
                 Ok(_) => Ok(()),
-                Err(_) if may_discard && !self.context.is_shutting_down() => self.empty_log(log, fallback_start).await,
+                Err(_) if may_discard && !self.context.is_shutting_down() => {
+                    self.empty_log(log, fallback_start, LogState::default()).await
+                }
                 Err(error) => Err(io::Error::other(error.name())),
             },
-            LogReset::Empty(start) => self.empty_log(log, start).await,
+            LogReset::Empty(start) => self.empty_log(log, start, LogState::default()).await,
+            LogReset::FromLeader { leader, leader_epoch, start } => {
+                let reply = self.send_to_broker(
+                    leader,
+                    id,
+                    Request::LogState(LogStateRequest { id, leader_epoch, offset: start }),
+                );
+                let state = match self.within_state_timeout(reply).await.flatten() {
+                    Some(Reply::LogState(bytes)) => bytes.and_then(|bytes| LogState::decode(&bytes)),
+                    _ => None,
+                };
+                // The leader has changed or has evicted more. Its next append says where to resume.
+                let Some(state) = state else { return Ok(()) };
+                self.empty_log(log, start, state).await
+            }
+            LogReset::FromStore => {
+                self.apply_queue.idle().await;
+                let pointer = self.remote.pointer(id);
+                let state = self.within_state_timeout(self.remote.state_at_end(id, &pointer)).await;
+                let state = state
+                    .ok_or_else(|| io::Error::other("the remote store does not respond"))?
+                    .map_err(io::Error::other)?;
+                let (image, start) = (self.context.image(), pointer.start.max(pointer.end));
+                let partition =
+                    image.partition(id.topic_id, id.partition).filter(|it| it.leader == self.context.settings.node_id);
+                let conflict = partition.and_then(|partition| log.borrow().remote_conflict(partition.unclean_epoch));
+                if conflict != Some(RemoteConflict::MustResume(start)) || self.remote.pointer(id) != pointer {
+                    return Ok(());
+                }
+                tracing::warn!(
+                    partition = %log.borrow().name,
+                    start,
+                    "this replica is missing records that were uploaded or deleted; it discards its log and leads from \
+                     the end of the remote tier"
+                );
+                self.empty_log(log, start, state).await
+            }
             LogReset::Inherit(bounds) => {
                 log.borrow_mut().set_bounds(bounds);
                 if planted!(BoundsNotCheckpointed) {
@@ -96,13 +151,37 @@ impl Shard {
         }
     }
 
-    async fn empty_log(self: &Rc<Shard>, log: &SharedLog, start: i64) -> io::Result<()> {
+    async fn within_state_timeout<T>(&self, load: impl Future<Output = T>) -> Option<T> {
+        let timeout = async {
+            self.context.io.sleep(STATE_TIMEOUT).await;
+            None
+        };
+        or(async { Some(load.await) }, timeout).await
+    }
+
+    /// Makes a single node lead a partition whose log is behind its remote tier, as after a loss of data (TS16).
+    pub(in crate::shard) async fn resume_single_node(self: Rc<Shard>, id: PartitionId, log: SharedLog) {
+        while !log.borrow().is_deleted() && log.borrow().remote_conflict(NO_EPOCH).is_some() {
+            if let Err(error) = self.reset_log(&log, LogReset::FromStore, true).await {
+                tracing::error!(partition = %log.borrow().name, "the partition is offline until its remote tier can be read: {error}");
+            }
+            self.context.io.sleep(RETRY_DELAY).await;
+        }
+        let image = self.context.image();
+        if let Some((partition, topic)) =
+            self.context.partitions.borrow_mut().get_mut(&id).zip(image.topics.get(&id.topic_id))
+        {
+            self.lead_if_single_node(partition, topic, id);
+        }
+    }
+
+    async fn empty_log(self: &Rc<Shard>, log: &SharedLog, start: i64, state: LogState) -> io::Result<()> {
         let id = log.borrow().id;
         let guard = Log::try_begin(log, Activity::Reset)
             .expect("a log reset must be able to start regardless of other work on the log");
         self.store.drained.wait_until(|| (!self.compactor.is_compacting(id)).then_some(())).await;
         self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
-        let emptied = truncation::reset(&self.truncator.truncation_context(id), log, start).await;
+        let emptied = truncation::reset(&self.truncator.truncation_context(id), log, start, state).await;
         drop(guard);
         if emptied.as_ref().is_err_and(|error| DiskFault::classify(error) == DiskFault::Flush) {
             self.context.failure.set("a flush failed while a follower's log was being emptied".to_owned());

@@ -17,7 +17,9 @@ use crate::metadata::MetadataImage;
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
-use crate::shard::message::{EndTransactionMarker, MarkerPart, RepairRange, Reply, Request, SharePartitionIds};
+use crate::shard::message::{
+    EndTransactionMarker, LogStateRequest, MarkerPart, RepairRange, Reply, Request, SharePartitionIds,
+};
 
 /// The subset of shard requests that can be sent to another broker.
 #[derive(Debug)]
@@ -34,6 +36,7 @@ pub(super) enum RpcRequest {
     ShareState(PartitionId, ShareRequest),
     ShareInvalidate(SharePartitionIds),
     CopyRange(RepairRange),
+    LogState(LogStateRequest),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -41,6 +44,7 @@ variants!(RpcRequest {
     3 => ShareState(at, request),
     4 => ShareInvalidate(of),
     5 => CopyRange(range),
+    #[since(V3)] 6 => LogState(request),
 });
 
 /// The response to an `RpcRequest`.
@@ -52,6 +56,7 @@ pub(super) enum RpcResponse {
     Rejected(ErrorCode),
     ShareInvalidate,
     CopyRange(Vec<Bytes>),
+    LogState(Option<Bytes>),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -60,6 +65,7 @@ variants!(RpcResponse {
     4 => Rejected(error),
     5 => ShareInvalidate,
     6 => CopyRange(chunks),
+    #[since(V3)] 7 => LogState(state),
 });
 
 impl RpcRequest {
@@ -82,6 +88,7 @@ impl RpcRequest {
             ) => RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
             Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
+            Request::LogState(request) => RpcRequest::LogState(request),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -110,6 +117,7 @@ impl RpcRequest {
             }
             RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
+            RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
@@ -126,6 +134,7 @@ impl RpcResponse {
             Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
+            Reply::LogState(state) => RpcResponse::LogState(state),
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -140,11 +149,13 @@ impl RpcResponse {
             RpcResponse::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
             RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
+            RpcResponse::LogState(state) => Reply::LogState(state),
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }
 }
 
+fields!(LogStateRequest { id, leader_epoch, offset });
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });

@@ -76,6 +76,9 @@ impl Shares {
             let from = ReadFrom::new(id, offset, max_bytes);
             let read = self.fetcher.read_part(&from, rules.read_committed, max_bytes, at_least_one).await;
             match read.error {
+                ErrorCode::None if read.loading_offset.is_some() => return Ok(None),
+                // The extent of a lost object is not known here, and it may yet be restored.
+                ErrorCode::CorruptMessage if self.fetcher.is_remote(id, offset) => return Err(read.error),
                 ErrorCode::None => {
                     let visible_end = if rules.read_committed { read.last_stable_offset } else { read.high_watermark };
                     return Ok(Some(ShareLogRead::new((load, offset), read, visible_end)));
@@ -86,7 +89,7 @@ impl Shares {
                         .partitions
                         .borrow()
                         .get(&id)
-                        .map(|partition| partition.log.borrow().log_start_offset());
+                        .map(|partition| partition.log.borrow().earliest_offset());
                     let Some(start) = start.filter(|start| *start > offset) else {
                         // The offset is beyond the log end, so there is nothing to read yet.
                         return Ok(Some(ShareLogRead { load, offset, ..ShareLogRead::default() }));
@@ -209,6 +212,7 @@ impl Shares {
     pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
         let group = self.share_rules(&wait.group);
         let yield_budget = YieldBudget::new(&self.context.io);
+        let mut loads = Vec::new();
         for (id, too_few) in &wait.parts {
             yield_budget.spend(1).await;
             if pending.is_complete() {
@@ -224,6 +228,10 @@ impl Shares {
                         // If the fetch offset is unchanged, wait for records beyond the range that was already found
                         // too small.
                         let offset = too_few.filter(|(from, _)| *from == next).map_or(next, |(_, to)| to);
+                        if self.fetcher.is_remote(*id, next) {
+                            loads.push((*id, next));
+                            return true;
+                        }
                         self.wait_for_offset(*id, offset, group.read_committed, pending)
                     }
                     State::Active(_) => true,
@@ -232,6 +240,9 @@ impl Shares {
             if waits != Some(true) {
                 return pending.complete();
             }
+        }
+        if !loads.is_empty() {
+            self.fetcher.wait_for_loads(&loads, pending).await;
         }
     }
 

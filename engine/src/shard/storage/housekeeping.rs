@@ -335,7 +335,9 @@ impl Housekeeper {
         let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
         let needs_drain = |log: &SharedLog| {
             let log = log.borrow();
-            let needs_drain = log.undrained_bytes() >= DRAIN_BYTES || (is_full && log.has_undrained_markers());
+            let needs_drain = log.undrained_bytes() >= DRAIN_BYTES
+                || (is_full && log.has_undrained_markers())
+                || log.is_drain_due_for_upload();
             if log.is_broken() { is_due } else { needs_drain }
         };
         let large: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(needs_drain).collect();
@@ -713,7 +715,7 @@ impl Housekeeper {
         if state.is_deleted() {
             return;
         }
-        let start = state.retention_start_offset(now_ms).filter(|_| self.context.accepts_log_starts());
+        let start = state.next_local_start(now_ms).filter(|_| self.context.accepts_log_starts());
         if let Some(start) = start {
             tracing::debug!(partition = %state.name, start, "retention advanced the log start offset");
             state.advance_start(&self.context.journal, start);

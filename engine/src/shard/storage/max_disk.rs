@@ -287,9 +287,12 @@ impl MaxDiskEnforcer {
                 continue;
             }
             let segments = state.segments().iter().filter(|segment| segment.sealed && segment.size > 0);
+            // A tiered log only evicts. That loses nothing, so it comes before any deletion (TS11).
+            let max_end = if state.is_tiered() { state.evictable_end() } else { i64::MAX };
+            let segments = segments.filter(|segment| segment.end_offset <= max_end);
             found.extend(segments.filter(|segment| segment.end_offset > state.pending_start_offset()).map(|segment| {
                 Candidate {
-                    received_s: segment.received_s,
+                    received_s: if state.is_tiered() { 0 } else { segment.received_s },
                     bytes: segment.size,
                     end_offset: segment.end_offset,
                     log: log.clone(),
@@ -311,15 +314,20 @@ impl MaxDiskEnforcer {
             if state.is_deleted() || end_offset <= state.pending_start_offset() || end_offset > state.committed_end() {
                 continue;
             }
-            let until_ms = i64::from(received_s) * 1000;
-            tracing::warn!(
-                partition = %state.name,
-                end_offset,
-                bytes = segment_bytes,
-                until_ms,
-                "deleting this partition's oldest segment, regardless of the topic's retention settings, to stay \
-                 within --max-disk; raise --max-disk to keep records longer"
-            );
+            if state.is_tiered() && end_offset > state.evictable_end() {
+                continue;
+            }
+            if !state.is_tiered() {
+                let until_ms = i64::from(received_s) * 1000;
+                tracing::warn!(
+                    partition = %state.name,
+                    end_offset,
+                    bytes = segment_bytes,
+                    until_ms,
+                    "deleting this partition's oldest segment, regardless of the topic's retention settings, to stay \
+                     within --max-disk; raise --max-disk to keep records longer"
+                );
+            }
             state.advance_start(&self.context.journal, end_offset);
             self.store.dirty_logs.mark_dirty(&log, &mut state);
             self.store.dirty_logs.update_size(&mut state);

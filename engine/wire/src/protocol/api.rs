@@ -29,6 +29,11 @@ impl ApiKey {
         self as i16
     }
 
+    /// Returns false for Corelog's own APIs, which have keys from 2000 and are not advertised.
+    pub fn is_kafka(self) -> bool {
+        self.code() < 2000
+    }
+
     fn info(self) -> &'static ApiInfo {
         let key = usize::try_from(self.code()).expect("API keys are never negative");
         &INFO[usize::from(INDEX_BY_KEY[key])]

@@ -50,6 +50,8 @@ pub(super) struct Clients {
     /// The (minimum, maximum) replication factor of a partition.
     pub replication_factors: (u64, u64),
     pub min_insync: Cell<u64>,
+    /// Whether the topics that are not compacted are created with tiered storage.
+    pub is_tiered: Cell<bool>,
     pause_ms: u64,
     /// Whether a disk may be lost or restored from an older copy.
     pub loses_disks: bool,
@@ -79,6 +81,7 @@ impl Clients {
             addresses,
             topics: topics.to_vec(),
             replication_factors,
+            is_tiered: Cell::new(false),
             min_insync: Cell::new(rng.between(1, 2)),
             pause_ms: *rng.pick(&[100, 400]),
             loses_disks: replication_factors.0 > 1 && rng.one_in(2),
@@ -148,6 +151,11 @@ impl Clients {
         });
     }
 
+    /// Extends `time` if the topics are tiered. Their readers wait for the store at each of the many small segments.
+    pub(super) fn recovery_time(&self, time: std::time::Duration) -> std::time::Duration {
+        if self.is_tiered.get() { 4 * time } else { time }
+    }
+
     pub(super) async fn pause(&self, router: &mut Router) {
         router.io.sleep(ms(router.rng.below(self.pause_ms))).await;
     }
@@ -173,6 +181,9 @@ impl Clients {
             ("retention.ms", "-1"),
             ("message.timestamp.after.max.ms", "999999999999"),
         ];
+        let tiered = [("remote.storage.enable", "true"), ("local.retention.bytes", "1")];
+        let tiered =
+            tiered.iter().filter(|_| self.is_tiered.get() && !topic_configs.contains(&("cleanup.policy", "compact")));
         let config = |(name, value): &(&'static str, &str)| CreatableTopicConfig {
             name: (*name).into(),
             value: Some(value.to_string().into()),
@@ -181,7 +192,7 @@ impl Clients {
             name: name.into(),
             num_partitions: PARTITIONS,
             replication_factor: self.replication_factors.1 as i16,
-            configs: topic_configs.iter().chain(&all).map(config).collect(),
+            configs: topic_configs.iter().chain(&all).chain(tiered).map(config).collect(),
             ..Default::default()
         };
         let reply = router
@@ -576,7 +587,7 @@ pub(super) async fn delete_before(
 /// Makes replica number `round` of each partition the leader and checks its full contents. Call after faults have
 /// stopped.
 pub(super) async fn sweep(clients: Rc<Clients>, io: Io, round: u64) {
-    let (mut router, deadline) = (clients.router(io.clone(), round), io.now() + ms(90_000));
+    let (mut router, deadline) = (clients.router(io.clone(), round), io.now() + clients.recovery_time(ms(90_000)));
     let mut committed = Vec::new();
     for partition_id in clients.partition_ids() {
         let (replica, start, found) = loop {
@@ -613,7 +624,7 @@ async fn read_all(
         return elect_preferred(router).await.and(Err(ConnectionLost));
     }
     let start = log_start_offset(router, partition_id).await?;
-    let (mut found, mut offset) = (Vec::new(), start);
+    let (mut found, mut offset, mut empty_responses) = (Vec::new(), start, 0);
     loop {
         let Fetched { records, next, high_watermark } =
             fetch(clients, router, partition_id, offset, None).await?.ok_or(ConnectionLost)?;
@@ -626,7 +637,8 @@ async fn read_all(
         if next >= high_watermark {
             return Ok((replicas[0], start, found));
         }
-        // A transaction may still be open.
-        (std::mem::replace(&mut offset, next) < next).then_some(()).ok_or(ConnectionLost)?;
+        // A transaction may still be open, or the records may still be loading from the store.
+        empty_responses = if std::mem::replace(&mut offset, next) < next { 0 } else { empty_responses + 1 };
+        (empty_responses <= if clients.is_tiered.get() { 20 } else { 0 }).then_some(()).ok_or(ConnectionLost)?;
     }
 }

@@ -202,7 +202,7 @@ impl<'a> Nemesis<'a> {
         let (began, mut stable_seconds) = (self.cluster.world.now(), 0);
         while stable_seconds < 6 || !self.clients.have_stopped() || !self.is_in_sync() {
             assert!(
-                self.cluster.world.now().since(began) < ms(120_000),
+                self.cluster.world.now().since(began) < self.clients.recovery_time(ms(120_000)),
                 "the cluster did not recover after faults stopped: {}",
                 self.describe_state()
             );

@@ -1,0 +1,319 @@
+//! Validates changes to the metadata of tiered storage. The rules are those of `engine/docs/tiered-storage.md`.
+//!
+//! Brokers act on the resulting metadata, never on the reply, so an invalid change is simply ignored (TS5).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::partition_change::PartitionChange;
+use super::{Context, NewTopic, topics};
+use crate::link::field::variants;
+use crate::log::PartitionId;
+use crate::metadata::configs::effective::TopicConfig;
+use crate::metadata::configs::topic_configs::is_tiered;
+use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use crate::metadata::remote::RemotePointer;
+use crate::metadata::{MetadataRecord, features, is_internal};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::version::Version;
+
+type Configs = BTreeMap<String, String>;
+
+/// A broker's request to change the metadata of tiered storage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemoteChange {
+    /// Changes a partition's pointer, on behalf of its leader in the given leader epoch.
+    Pointer(PartitionId, i32, PointerChange),
+    /// Records the name of the store's owner marker, unless one is recorded (TS6).
+    Claim(String),
+    /// Records that a deleted topic has no objects left (TS24).
+    Purged(Uuid),
+}
+variants!(RemoteChange { 1 => Pointer(id, leader_epoch, change), 2 => Claim(marker), 3 => Purged(topic_id) });
+
+/// A change to one partition's pointer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PointerChange {
+    /// Names a new manifest. The sequence number must follow the current one (TS5).
+    Commit(RemotePointer),
+    /// Deletes the records below an offset, for retention or DeleteRecords. This needs no access to the store (TS12).
+    RaiseStart(i64),
+    /// Stops all commits, deletions and evictions, because the store is ahead of the metadata (TS25).
+    Freeze,
+}
+variants!(PointerChange { 1 => Commit(pointer), 2 => RaiseStart(offset), 3 => Freeze });
+
+/// An operator's change that lets the metadata continue with the contents of the store (TS25, TS26).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemoteRestore {
+    /// Replaces a partition's pointer and starts an unclean epoch in which only the leader is in sync. In a cluster, the
+    /// partition then has no leader, because a replica compares its log with the remote tier before it begins to lead.
+    Adopt {
+        /// The partition.
+        id: PartitionId,
+        /// The broker that must be the leader.
+        leader: i32,
+        /// The sequence number that the current pointer must have.
+        sequence: u64,
+        /// The new pointer.
+        pointer: RemotePointer,
+        /// The leader epoch in which the new pointer's manifest was written.
+        min_epoch: i32,
+    },
+    /// Elects a leader after [`RemoteRestore::Adopt`].
+    Elect(PartitionId),
+    /// Creates a topic under its old id.
+    Topic {
+        /// The topic's id.
+        id: Uuid,
+        /// The topic's name, size and configs.
+        topic: NewTopic,
+        /// By partition index, the pointer and the leader epoch in which its manifest was written.
+        pointers: BTreeMap<i32, (RemotePointer, i32)>,
+    },
+    /// Applies encoded metadata records from a backup: ACLs, quotas, configs, purges and the next producer id.
+    Settings(Bytes),
+}
+variants!(RemoteRestore {
+    1 => Adopt { id, leader, sequence, pointer, min_epoch },
+    2 => Elect(id),
+    3 => Topic { id, topic, pointers },
+    4 => Settings(records),
+});
+
+pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Result<(), ApiError> {
+    let (image, invalid) = (context.image, |reason: &str| ApiError::new(ErrorCode::InvalidRequest, reason.to_owned()));
+    match restore {
+        RemoteRestore::Adopt { id: PartitionId { topic_id, partition }, leader, sequence, pointer, min_epoch } => {
+            let (topic_id, partition, current) = (*topic_id, *partition, image.remote.pointer(*topic_id, *partition));
+            let is_unchanged = |state: &&PartitionState| {
+                state.leader == *leader && current.sequence == *sequence && is_tiered(&image.topics[&topic_id].configs)
+            };
+            let before = image.partition(topic_id, partition).filter(is_unchanged);
+            let before =
+                before.ok_or_else(|| invalid("The partition has changed meanwhile; run the command again."))?;
+            let mut state = unclean_state(before, pointer, *min_epoch)?;
+            if !image.voters.is_empty() {
+                (state.leader, state.last_known_leader) = (NO_LEADER, *leader);
+            }
+            let (generation, start) =
+                (pointer.generation.max(current.generation + 1), pointer.start.max(current.start));
+            let pointer = RemotePointer { generation, start, ..*pointer };
+            context.records.push(MetadataRecord::RemotePointer { topic_id, partition, pointer });
+            context.records.push(MetadataRecord::Partition { topic_id, partition, state });
+        }
+        &RemoteRestore::Elect(PartitionId { topic_id, partition }) => {
+            let before = image.partition(topic_id, partition).filter(|state| state.leader == NO_LEADER);
+            let elect = |before| {
+                PartitionChange::new(image, before, image.min_insync_replicas(&image.topics[&topic_id])).build()
+            };
+            context.records.extend(before.and_then(elect).map(|state| MetadataRecord::Partition {
+                topic_id,
+                partition,
+                state,
+            }));
+        }
+        RemoteRestore::Topic { id, topic, pointers } => {
+            if image.topics.contains_key(id) || image.deleted.contains(id) || image.remote.purges.contains_key(id) {
+                return Err(invalid("This cluster already has, or has deleted, a topic with that id."));
+            }
+            let is_tiered = topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+            let is_tiered = self::is_tiered(&is_tiered.collect());
+            if *id == Uuid::ZERO
+                || is_internal(&topic.name)
+                || pointers.keys().any(|index| !is_tiered || !(0..topic.partitions).contains(index))
+            {
+                return Err(invalid("The topic's id, name or partitions are not valid."));
+            }
+            pointers.values().try_for_each(|(pointer, epoch)| check_pointer(pointer, *epoch))?;
+            topics::create_with_id(context, topic, *id)?;
+            for record in &mut context.records {
+                if let MetadataRecord::Partition { partition, state, .. } = record
+                    && let Some((pointer, epoch)) = pointers.get(partition)
+                {
+                    *state = unclean_state(state, pointer, *epoch).expect("the pointer has been checked");
+                }
+            }
+            let record =
+                |(&partition, &(pointer, _))| MetadataRecord::RemotePointer { topic_id: *id, partition, pointer };
+            context.records.extend(pointers.iter().map(record));
+        }
+        RemoteRestore::Settings(bytes) => {
+            let records = MetadataRecord::decode_all(bytes.clone()).map_err(|error| invalid(&error.to_string()))?;
+            context.records.extend(records.into_iter().filter(|record| match record {
+                MetadataRecord::ProducerIds { next } => *next > image.next_producer_id,
+                MetadataRecord::RemotePurge { topic_id, .. } => !image.topics.contains_key(topic_id),
+                MetadataRecord::BrokerConfig { broker, .. } => broker.is_none(),
+                MetadataRecord::Acl { .. }
+                | MetadataRecord::ClientQuota { .. }
+                | MetadataRecord::ResourceConfig { .. } => true,
+                _ => false,
+            }));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects values that could later overflow.
+fn check_pointer(pointer: &RemotePointer, epoch: i32) -> Result<(), ApiError> {
+    let offsets = [pointer.start, pointer.end, pointer.oldest.end].iter().all(|offset| (0..1 << 62).contains(offset));
+    let counts =
+        pointer.sequence.max(pointer.bytes).max(pointer.oldest.bytes) < 1 << 62 && pointer.generation < 1 << 31;
+    let is_valid = offsets && counts && epoch.max(pointer.end_epoch) < 1 << 30;
+    if is_valid {
+        Ok(())
+    } else {
+        Err(ApiError::new(ErrorCode::InvalidRequest, "The manifest has values that are out of range."))
+    }
+}
+
+/// Returns the state of a partition that continues with `pointer`, whose manifest was written in the leader epoch `epoch`.
+/// The new epoch is far above that one, so that no client confuses it with an epoch that the metadata has lost.
+fn unclean_state(before: &PartitionState, pointer: &RemotePointer, epoch: i32) -> Result<PartitionState, ApiError> {
+    check_pointer(pointer, epoch)?;
+    let leader_epoch = (before.leader_epoch + 1).max(epoch.max(pointer.end_epoch) + UNSAFE_RECOVERY_EPOCH_BUMP);
+    Ok(PartitionState {
+        leader_epoch,
+        unclean_epoch: leader_epoch,
+        partition_epoch: before.partition_epoch + 1,
+        isr: vec![before.leader],
+        elr: Vec::new(),
+        ..before.clone()
+    })
+}
+
+pub(super) async fn change(context: &mut Context<'_>, changes: &[RemoteChange]) {
+    let (image, mut pointers) = (context.image, BTreeMap::new());
+    let mut has_owner = image.remote.owner.is_some();
+    for change in changes {
+        context.yield_budget.spend(1).await;
+        match change {
+            RemoteChange::Pointer(id, leader_epoch, change) => {
+                let is_leader =
+                    image.partition(id.topic_id, id.partition).is_some_and(|it| it.leader_epoch == *leader_epoch);
+                if is_leader && is_tiered(&image.topics[&id.topic_id].configs) {
+                    let current =
+                        pointers.get(id).copied().unwrap_or_else(|| image.remote.pointer(id.topic_id, id.partition));
+                    pointers.extend(changed(current, *change).filter(|next| *next != current).map(|next| (*id, next)));
+                }
+            }
+            RemoteChange::Claim(marker) if !has_owner => {
+                has_owner = true;
+                context.records.push(MetadataRecord::RemoteOwner { marker: marker.clone() });
+            }
+            RemoteChange::Purged(topic_id) if image.remote.purges.contains_key(topic_id) => {
+                context.records.push(MetadataRecord::RemotePurge { topic_id: *topic_id, is_done: true });
+            }
+            RemoteChange::Claim(_) | RemoteChange::Purged(_) => {}
+        }
+    }
+    context.records.extend(pointers.into_iter().map(|(PartitionId { topic_id, partition }, pointer)| {
+        MetadataRecord::RemotePointer { topic_id, partition, pointer }
+    }));
+}
+
+fn changed(current: RemotePointer, change: PointerChange) -> Option<RemotePointer> {
+    match change {
+        _ if current.is_frozen => None,
+        PointerChange::Commit(next) => {
+            let is_next = next.sequence == current.sequence + 1 && next.generation == current.generation;
+            (is_next && next.end >= current.end)
+                .then_some(RemotePointer { start: next.start.max(current.start), ..next })
+        }
+        PointerChange::RaiseStart(start) => Some(RemotePointer { start: start.max(current.start), ..current }),
+        PointerChange::Freeze => Some(RemotePointer { is_frozen: true, ..current }),
+    }
+}
+
+/// Validates the tiered storage configs of `topic` when they change from `before` to `after`, as Kafka's `LogConfig`
+/// does.
+pub(super) fn check_configs(
+    context: &Context<'_>,
+    topic: &str,
+    before: &Configs,
+    after: &Configs,
+) -> Result<(), ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidConfig, reason));
+    if !is_tiered(before) && !is_tiered(after) {
+        return Ok(());
+    }
+    let broker = context.image.broker_values(context.settings);
+    let config = TopicConfig::resolve(after, &broker);
+    if !config.is_tiered {
+        let reason = "It is invalid to disable remote storage without deleting remote data. If you want to keep the \
+                      remote data and turn to read only, please set `remote.storage.enable=true,remote.log.copy.disable=true`. \
+                      If you want to disable remote storage and delete all remote data, please set \
+                      `remote.storage.enable=false,remote.log.delete.on.disable=true`.";
+        return if config.remote_delete_on_disable { Ok(()) } else { invalid(reason.into()) };
+    }
+    if !is_tiered(before) && !broker.boolean("remote.log.storage.system.enable") {
+        return invalid(
+            "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log \
+             storage. Start every node with --remote-store."
+                .into(),
+        );
+    }
+    if features::version(context.image) < Version::V3 {
+        return invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`.".into());
+    }
+    if config.compact || is_internal(topic) {
+        return invalid("Remote log storage is unsupported for the compacted topics".into());
+    }
+    let limits = [
+        ("bytes", config.local_retention_bytes, config.retention_bytes),
+        ("ms", config.local_retention_ms, config.retention_ms),
+    ];
+    for (unit, local, total) in limits.into_iter().filter(|(_, local, _)| *local != -2) {
+        if total >= 0 && (local == -1 || local > total) {
+            return invalid(format!(
+                "Invalid value {local} for configuration local.retention.{unit}: Value must not be unlimited or more than \
+                 retention.{unit}, which is {total}"
+            ));
+        }
+        if config.remote_copy_disable && local != total {
+            return invalid(format!(
+                "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` must \
+                 be set to the identical value because there will be no more logs copied to the remote storage."
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the records that must accompany the change of a topic's configs to `after`. They empty the pointers if
+/// tiering is switched off (TS23).
+pub(super) fn on_configs_changed(context: &Context<'_>, topic_id: Uuid, after: &Configs) -> Vec<MetadataRecord> {
+    let topic = &context.image.topics[&topic_id];
+    let partitions = if is_tiered(&topic.configs) && !is_tiered(after) { topic.partitions.len() as i32 } else { 0 };
+    let emptied = |partition| context.image.remote.pointer(topic_id, partition).switched_off();
+    (0..partitions)
+        .map(|partition| MetadataRecord::RemotePointer { topic_id, partition, pointer: emptied(partition) })
+        .collect()
+}
+
+/// Returns the record that must accompany a topic's deletion if the topic has ever been tiered (TS24).
+pub(super) fn on_topic_deleted(context: &Context<'_>, topic_id: Uuid) -> Option<MetadataRecord> {
+    let image = context.image;
+    let was_tiered =
+        is_tiered(&image.topics[&topic_id].configs) || image.remote.partitions_of(topic_id).next().is_some();
+    was_tiered.then_some(MetadataRecord::RemotePurge { topic_id, is_done: false })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_follows_the_current_pointer_and_keeps_a_raised_start() {
+        let current = RemotePointer { sequence: 4, start: 30, end: 100, ..RemotePointer::default() };
+        let next = RemotePointer { sequence: 5, start: 10, end: 200, ..current };
+        assert_eq!(changed(current, PointerChange::Commit(next)), Some(RemotePointer { start: 30, ..next }));
+        for stale in [RemotePointer { sequence: 4, ..next }, RemotePointer { end: 99, ..next }] {
+            assert_eq!(changed(current, PointerChange::Commit(stale)), None);
+        }
+        assert_eq!(changed(current.switched_off(), PointerChange::Commit(next)), None);
+        assert_eq!(changed(RemotePointer { is_frozen: true, ..current }, PointerChange::Commit(next)), None);
+        assert_eq!(changed(current, PointerChange::RaiseStart(20)), Some(current));
+    }
+}

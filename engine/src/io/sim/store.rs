@@ -1,0 +1,141 @@
+//! A simulated object store, with the faults of real ones.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
+use crate::io::{Instant, Io, LocalFuture};
+
+/// The longest time after which a write whose response was lost still takes effect.
+const MAX_LATE_WRITE: Duration = Duration::from_secs(5);
+
+/// How a [`SimStore`] treats new requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StoreMode {
+    /// Every request succeeds.
+    #[default]
+    Healthy,
+    /// One request in this many fails, is applied late, or returns damaged or stale data.
+    Flaky(u64),
+    /// Every request fails with this error.
+    Failing(StoreErrorKind),
+    /// No request ever completes.
+    Hung,
+    /// The store looks empty, and accepts writes that vanish when the mode changes, like a missing mount.
+    Unmounted,
+}
+
+#[derive(Default)]
+struct State {
+    objects: BTreeMap<String, Bytes>,
+    /// The objects that were written in [`StoreMode::Unmounted`].
+    below_mount: BTreeMap<String, Bytes>,
+    /// Writes that take effect at a later time, even if their sender has died. `None` deletes the object.
+    in_flight: Vec<(Instant, String, Option<Bytes>)>,
+    mode: StoreMode,
+}
+
+impl State {
+    fn visible(&mut self, now: Instant) -> &mut BTreeMap<String, Bytes> {
+        let objects = if self.mode == StoreMode::Unmounted { &mut self.below_mount } else { &mut self.objects };
+        for (_, name, bytes) in self.in_flight.extract_if(.., |(at, ..)| *at <= now) {
+            match bytes {
+                Some(bytes) => {
+                    let before = objects.insert(name.clone(), bytes.clone());
+                    assert!(before.is_none_or(|before| before == bytes), "TS1: {name} was reused for other bytes");
+                }
+                None => drop(objects.remove(&name)),
+            }
+        }
+        objects
+    }
+}
+
+/// An object store in memory. Clones share the objects.
+#[derive(Clone, Default)]
+pub struct SimStore(Arc<Mutex<State>>);
+
+impl std::fmt::Debug for SimStore {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("SimStore")
+    }
+}
+
+impl SimStore {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("the simulated store's lock is not poisoned")
+    }
+
+    /// Changes how new requests are treated.
+    pub fn set_mode(&self, mode: StoreMode) {
+        self.state().mode = mode;
+    }
+
+    /// Lets `action` inspect or change the objects, after the writes that are due at `now`.
+    pub fn with_objects<T>(&self, now: Instant, action: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> T {
+        action(self.state().visible(now))
+    }
+
+    async fn serve(self, io: Io, request: StoreRequest) -> Result<StoreResponse, StoreError> {
+        let below = |bound: u64| io.random_u64() % bound.max(1);
+        let mode = self.state().mode;
+        let is_faulty = matches!(mode, StoreMode::Flaky(one_in) if below(one_in) == 0);
+        let latency = Duration::from_micros(1_000 + below(20_000));
+        let failure = |kind| Err(StoreError::new(kind, "simulated failure"));
+        let write = match (&request, mode) {
+            (_, StoreMode::Hung) => return std::future::pending().await,
+            (_, StoreMode::Failing(kind)) => {
+                io.sleep(latency).await;
+                return failure(kind);
+            }
+            (StoreRequest::Put { name, bytes }, _) => Some((name.clone(), Some(bytes.clone()))),
+            (StoreRequest::Delete { name }, _) => Some((name.clone(), None)),
+            _ => None,
+        };
+        let is_write = write.is_some();
+        if let Some((name, bytes)) = write.filter(|_| !is_faulty || below(2) == 0) {
+            let delay = if is_faulty { MAX_LATE_WRITE / (1 << below(10)) } else { latency };
+            self.state().in_flight.push((io.now() + delay, name, bytes));
+        }
+        io.sleep(latency).await;
+        if is_faulty && (is_write || below(2) == 0) {
+            return failure(if below(4) == 0 { StoreErrorKind::Denied } else { StoreErrorKind::Unavailable });
+        }
+        let (mut state, mut response) = (self.state(), StoreResponse::default());
+        let objects = state.visible(io.now());
+        match request {
+            StoreRequest::Get { name, range } => {
+                let Some(object) = objects.get(&name) else { return failure(StoreErrorKind::NotFound) };
+                let end = object.len().min(range.end as usize);
+                response.bytes = object.slice(end.min(range.start as usize)..end);
+                if is_faulty && !response.bytes.is_empty() {
+                    let (mut damaged, at) = (response.bytes.to_vec(), below(response.bytes.len() as u64) as usize);
+                    damaged[at] ^= 1;
+                    damaged.truncate(if below(2) == 0 { at } else { usize::MAX });
+                    response.bytes = damaged.into();
+                }
+            }
+            StoreRequest::List { directory, after } => {
+                let prefix = directory + "/";
+                let names = objects.range(prefix.clone()..).map(|(name, _)| name);
+                let names = names.take_while(|name| name.starts_with(&prefix)).filter(|name| **name > after);
+                response.names = names.filter(|_| !is_faulty || below(4) > 0).take(MAX_LISTED_NAMES).cloned().collect();
+            }
+            StoreRequest::Put { .. } | StoreRequest::Delete { .. } => {}
+        }
+        Ok(response)
+    }
+}
+
+impl ObjectStore for SimStore {
+    fn run(&self, io: &Io, request: StoreRequest) -> LocalFuture<'static, Result<StoreResponse, StoreError>> {
+        Box::pin(self.clone().serve(io.clone(), request))
+    }
+
+    fn needs_read_back(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,132 @@
+//! A log's relation to its remote tier.
+//!
+//! In this module's terms, [`Log::log_start_offset`] is the *local start*: storage and replication know no other. Clients
+//! see the [earliest offset](Log::earliest_offset), which is lower while the remote tier has the records in between.
+//! Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
+
+use super::Log;
+
+/// The offsets of a partition's remote tier, as the applied metadata has them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RemoteRange {
+    /// The records below this offset are deleted from both tiers. It may exceed `end`.
+    pub start: i64,
+    /// One past the last uploaded offset.
+    pub end: i64,
+    /// The leader epoch of the record at `end - 1`.
+    pub end_epoch: i32,
+    /// True if nothing may be evicted (TS25).
+    pub is_frozen: bool,
+}
+
+/// Why a log may not be led yet (TS16).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemoteConflict {
+    /// The log must first restart at this offset, below which every offset has been assigned.
+    MustResume(i64),
+    /// The log has other records than the store, although there was no unclean election.
+    Diverged,
+}
+
+impl Log {
+    /// Returns the offsets of the remote tier. They are all 0 if the partition has never had one.
+    pub(crate) fn remote(&self) -> RemoteRange {
+        self.remote.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_remote(&mut self, range: RemoteRange) {
+        self.remote = (range != RemoteRange::default()).then(|| Box::new(range));
+    }
+
+    /// Returns true if the topic has `remote.storage.enable=true`.
+    pub(crate) fn is_tiered(&self) -> bool {
+        self.config.tiering.is_some()
+    }
+
+    /// Returns true if the remote tier has records, and no offset is missing between them and the local ones.
+    pub(crate) fn has_remote_records(&self) -> bool {
+        let RemoteRange { start, end, .. } = self.remote();
+        start < end && self.log_start_offset() <= end
+    }
+
+    /// Returns the log start offset that clients see, over both tiers.
+    pub(crate) fn earliest_offset(&self) -> i64 {
+        let start = self.remote().start;
+        if self.has_remote_records() { start } else { start.max(self.log_start_offset()) }
+    }
+
+    /// Returns true if `offset` can be read only from the remote tier.
+    pub(crate) fn is_remote(&self, offset: i64) -> bool {
+        (self.earliest_offset()..self.log_start_offset()).contains(&offset)
+    }
+
+    /// Returns the offset up to which the local start may advance without losing a record (TS10).
+    ///
+    /// Equal leader epochs prove that the store has the same records as this log, however stale the metadata is.
+    pub(crate) fn evictable_end(&self) -> i64 {
+        let RemoteRange { start, end, end_epoch, is_frozen } = self.remote();
+        let is_same = end <= self.committed_end() && self.leader_epochs().epoch_of(end - 1) == Some(end_epoch);
+        if start < end && is_same && !is_frozen { end } else { 0 }
+    }
+
+    /// Returns the first offset that the next upload must cover.
+    pub(crate) fn upload_start(&self) -> i64 {
+        self.pending_start_offset().max(self.remote().start).max(self.remote().end)
+    }
+
+    /// Returns the size of the sealed segments that could be uploaded now (TS8).
+    pub(crate) fn uploadable_bytes(&self) -> u64 {
+        if self.config.tiering.is_none_or(|tiering| tiering.is_copy_disabled) {
+            return 0;
+        }
+        let (start, stable) = (self.upload_start(), self.last_stable_offset());
+        let waiting = self.segments.iter().rev().take_while(|segment| segment.end_offset > start);
+        waiting.filter(|segment| segment.sealed && segment.end_offset <= stable).map(|segment| segment.size).sum()
+    }
+
+    /// Returns the size of the records that only the local tier has. A segment that is partly uploaded does not count,
+    /// so that retention counts no byte twice.
+    pub(crate) fn local_only_bytes(&self) -> u64 {
+        let end = self.remote().end;
+        let segments = self.segments.iter().filter(|segment| segment.base_offset >= end).map(|segment| segment.size);
+        segments.sum::<u64>() + if self.drained_end_offset >= end { self.undrained_bytes() as u64 } else { 0 }
+    }
+
+    /// Returns true if writing the batches that are only in the journal would seal a segment of a tiered log (TS9).
+    pub(crate) fn would_drain_seal(&self) -> bool {
+        let active = || self.segments.last().filter(|segment| !segment.sealed).map_or(0, |segment| segment.size);
+        let undrained = self.undrained_bytes() as u64;
+        self.is_tiered() && undrained > 0 && active() + undrained > self.config.segment_bytes
+    }
+
+    /// Returns why this log may not be led, if it does not continue the remote tier. `unclean_epoch` is the leader epoch
+    /// of the last unclean election.
+    pub(crate) fn remote_conflict(&self, unclean_epoch: i32) -> Option<RemoteConflict> {
+        self.conflict_with(self.remote(), unclean_epoch)
+    }
+
+    /// Like [`Log::remote_conflict`], for a remote tier with the offsets `range`.
+    pub(crate) fn conflict_with(&self, range: RemoteRange, unclean_epoch: i32) -> Option<RemoteConflict> {
+        let RemoteRange { start, end, end_epoch, .. } = range;
+        if self.log_end_offset() < start.max(end) {
+            return Some(RemoteConflict::MustResume(start.max(end)));
+        }
+        let differs =
+            start < end && self.log_start_offset() < end && self.leader_epochs().epoch_of(end - 1) != Some(end_epoch);
+        differs.then_some(if unclean_epoch > end_epoch {
+            RemoteConflict::MustResume(end)
+        } else {
+            RemoteConflict::Diverged
+        })
+    }
+
+    /// Returns the producers with an open transaction that began in the remote tier. Only decided transactions are
+    /// uploaded, so this log has lost their markers (TS17).
+    pub(crate) fn producers_with_lost_markers(&mut self) -> Vec<crate::log::producers::state::ActiveProducer> {
+        let uploaded = self.bounds.decided..if self.has_remote_records() { self.remote().end } else { 0 };
+        if !self.producers().first_open_offset_beyond(uploaded.start).is_some_and(|offset| uploaded.contains(&offset)) {
+            return Vec::new();
+        }
+        self.producers().active().into_iter().filter(|producer| uploaded.contains(&producer.open_since)).collect()
+    }
+}

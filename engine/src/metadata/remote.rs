@@ -1,0 +1,148 @@
+//! The metadata of tiered storage: one fixed-size pointer per partition, the store's owner, and pending purges.
+//!
+//! A pointer names the manifest that lists a partition's objects. Changing the pointer is the only commit (rule TS4 in
+//! `engine/docs/tiered-storage.md`). Invariant: the store has every record in `start..end`.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use super::Map;
+use crate::link::field::fields;
+use crate::protocol::Uuid;
+
+/// The producer ids that a restore skips, so that no new producer is mistaken for one in the restored logs. A broker
+/// discards a block of ids that is this far behind.
+pub const RESTORE_PRODUCER_ID_GAP: i64 = 1 << 32;
+
+/// The committed state of one partition's remote tier.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemotePointer {
+    /// The number of the last commit. The name of each object has the number of the commit that it was written for.
+    pub sequence: u64,
+    /// The number of times that tiering has been switched off. Offsets may be reassigned in a new generation.
+    pub generation: u32,
+    /// True if the metadata may be older than the store. Nothing is then committed, deleted or evicted.
+    pub is_frozen: bool,
+    /// The random part of the manifest's name.
+    pub nonce: u64,
+    /// The manifest's length in bytes, or 0 if there is no manifest.
+    pub manifest_bytes: u32,
+    /// The manifest's CRC-32C.
+    pub manifest_crc: u32,
+    /// The partition's log start offset is at least this. It never falls, and may exceed `end`.
+    pub start: i64,
+    /// One past the last uploaded offset.
+    pub end: i64,
+    /// The leader epoch of the record at `end - 1`.
+    pub end_epoch: i32,
+    /// The size of the records in all objects that the manifest lists.
+    pub bytes: u64,
+    /// The greatest timestamp in those objects, in milliseconds since the Unix epoch.
+    pub max_timestamp: i64,
+    /// The first of those objects. It tells whether retention has to read the manifest.
+    pub oldest: ObjectSummary,
+}
+fields!(RemotePointer {
+    sequence,
+    generation,
+    is_frozen,
+    nonce,
+    manifest_bytes,
+    manifest_crc,
+    start,
+    end,
+    end_epoch,
+    bytes,
+    max_timestamp,
+    oldest
+});
+
+/// The values of an object that retention needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectSummary {
+    /// One past the object's last offset.
+    pub end: i64,
+    /// The size of its records.
+    pub bytes: u64,
+    /// Its greatest timestamp, in milliseconds since the Unix epoch.
+    pub max_timestamp: i64,
+    /// When the broker received its last batch, in seconds since the Unix epoch.
+    pub received_s: u32,
+}
+fields!(ObjectSummary { end, bytes, max_timestamp, received_s });
+
+impl RemotePointer {
+    /// Returns true if the store has records that have not been deleted.
+    pub fn has_records(&self) -> bool {
+        self.start < self.end
+    }
+
+    /// Returns the pointer after tiering is switched off (TS23). It names no object, so a sweep deletes them all.
+    pub(crate) fn switched_off(&self) -> RemotePointer {
+        let (sequence, generation) = (self.sequence + 1, self.generation + 1);
+        RemotePointer { sequence, generation, start: self.start, end: self.start, ..RemotePointer::default() }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        out.put_u64(self.sequence);
+        out.put_u32(self.generation);
+        out.put_u8(self.is_frozen.into());
+        out.put_u64(self.nonce);
+        out.put_u32(self.manifest_bytes);
+        out.put_u32(self.manifest_crc);
+        out.put_i64(self.start);
+        out.put_i64(self.end);
+        out.put_i32(self.end_epoch);
+        out.put_u64(self.bytes);
+        out.put_i64(self.max_timestamp);
+        out.put_i64(self.oldest.end);
+        out.put_u64(self.oldest.bytes);
+        out.put_i64(self.oldest.max_timestamp);
+        out.put_u32(self.oldest.received_s);
+    }
+
+    pub(super) fn decode(body: &mut Bytes) -> Option<RemotePointer> {
+        Some(RemotePointer {
+            sequence: body.try_get_u64().ok()?,
+            generation: body.try_get_u32().ok()?,
+            is_frozen: body.try_get_u8().ok()? != 0,
+            nonce: body.try_get_u64().ok()?,
+            manifest_bytes: body.try_get_u32().ok()?,
+            manifest_crc: body.try_get_u32().ok()?,
+            start: body.try_get_i64().ok()?,
+            end: body.try_get_i64().ok()?,
+            end_epoch: body.try_get_i32().ok()?,
+            bytes: body.try_get_u64().ok()?,
+            max_timestamp: body.try_get_i64().ok()?,
+            oldest: ObjectSummary {
+                end: body.try_get_i64().ok()?,
+                bytes: body.try_get_u64().ok()?,
+                max_timestamp: body.try_get_i64().ok()?,
+                received_s: body.try_get_u32().ok()?,
+            },
+        })
+    }
+}
+
+/// The part of the metadata image that describes the remote tier.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RemoteMetadata {
+    /// The pointers by topic id and partition index. A partition has none before its first commit.
+    pub pointers: Map<(Uuid, i32), RemotePointer>,
+    /// The name of the marker that identifies this cluster's store (TS6). `None` before the first upload.
+    pub owner: Option<String>,
+    /// The deleted topics that may still have objects (TS24).
+    pub purges: Map<Uuid, ()>,
+}
+
+impl RemoteMetadata {
+    /// Returns a partition's pointer, or an empty one if it has none.
+    pub fn pointer(&self, topic_id: Uuid, partition: i32) -> RemotePointer {
+        self.pointers.get(&(topic_id, partition)).copied().unwrap_or_default()
+    }
+
+    /// Returns the indexes of the topic's partitions that have a pointer.
+    pub(crate) fn partitions_of(&self, topic_id: Uuid) -> impl Iterator<Item = i32> {
+        self.pointers.range((topic_id, 0)..=(topic_id, i32::MAX)).map(|((_, partition), _)| *partition)
+    }
+}

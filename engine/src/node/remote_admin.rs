@@ -1,0 +1,334 @@
+//! The broker's side of `corelog remote`: status, verification, adoption and restore. [`run_backups`] writes the backups.
+//!
+//! Brokers do all work on the store, so the command needs no credentials for it. Each request is a short step that can be
+//! repeated, and a broker keeps no state between steps. `engine/docs/tiered-storage.md` has the rules.
+
+mod backups;
+mod restore;
+
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::backups::run_backups;
+pub use self::restore::{Backup, PreparedPartition, StoredPartitions};
+use super::Core;
+use crate::controller::remote::{RemoteChange, RemoteRestore};
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::io::store::StoreError;
+use crate::log::PartitionId;
+use crate::metadata::configs::topic_configs::is_tiered;
+use crate::metadata::features;
+use crate::metadata::image::LocalImage;
+use crate::metadata::remote::RemotePointer;
+use crate::protocol::{ApiError, ErrorCode};
+use crate::remote::adoption::{Candidate, Listing};
+pub use crate::remote::backup::{SavedOffset, SavedOffsets, SavedTopic};
+use crate::remote::catalog::Catalog;
+use crate::remote::client::StoreClient;
+use crate::remote::memory::MemoryPool;
+pub use crate::remote::verify::Verified;
+use crate::remote::verify::{self, REQUEST_BYTES};
+use crate::shard::message::{Reply, Request, owner};
+pub use crate::shard::tiering::{AdoptionEffect, TierStatus};
+use crate::version::Version;
+
+/// One step of a `corelog remote` command. Each variant names the type of its response.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemoteRequest {
+    /// Describes the partitions that this broker leads: [`BrokerStatus`].
+    Status,
+    /// Verifies some records of a topic's partition from an offset on: [`Verified`].
+    Verify(String, i32, i64),
+    /// Writes the cluster's owner marker again: `()`.
+    Claim,
+    /// Describes the adoption of a manifest for a topic's partition: [`AdoptionPlan`].
+    PlanAdoption(String, i32, ManifestChoice),
+    /// Adopts a manifest, provided that the pointer still has the given sequence number: `()`.
+    Adopt(String, i32, ManifestChoice, u64),
+    /// Finds the cluster that used the store before, and its newest backup: [`Backup`].
+    FindBackup,
+    /// Lists the partitions that have objects whose names are greater than the given one: [`StoredPartitions`].
+    ListPartitions(String),
+    /// Takes the store over from the cluster with this id, and restores its configs and quotas: `()`.
+    TakeOver(String),
+    /// Copies the manifest of a partition, given by topic id and index: [`PreparedPartition`].
+    PreparePartition(String, i32),
+    /// Creates a topic with the given pointers and leader epochs, by partition index: `()`.
+    RestoreTopic(SavedTopic, Vec<(i32, RemotePointer, i32)>),
+    /// Reads the offsets that a coordinator partition of the cluster with this id has saved: [`SavedOffsets`].
+    ReadOffsets(String, i32),
+    /// Restores the ACLs of the cluster with this id: `()`.
+    RestoreAcls(String),
+}
+
+/// The manifest to adopt.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ManifestChoice {
+    /// The one with the greatest sequence number.
+    Newest,
+    /// The one with this file name.
+    Named(String),
+    /// None. The partition's objects are deleted.
+    Empty,
+}
+
+/// The state of tiered storage on one broker.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BrokerStatus {
+    /// The reason why the broker cannot use the store, if it cannot.
+    pub store_error: Option<String>,
+    /// The tiered partitions that the broker leads.
+    pub partitions: Vec<TierStatus>,
+    /// The tiered partitions of the cluster that have no leader, as topic name and index.
+    pub leaderless: Vec<(String, i32)>,
+}
+
+/// The consequences of an adoption.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AdoptionPlan {
+    /// The manifest's file name, or `None` for [`ManifestChoice::Empty`].
+    pub manifest: Option<String>,
+    /// The offsets that the remote tier will have.
+    pub offsets: std::ops::Range<i64>,
+    /// The number of objects that the manifest lists and the store does not have.
+    pub missing_objects: usize,
+    /// The effect on the leader's log.
+    pub effect: AdoptionEffect,
+    /// The sequence number of the current pointer.
+    pub sequence: u64,
+}
+
+impl RemoteRequest {
+    /// Returns true if the request needs only permission to describe the cluster.
+    pub fn is_description(&self) -> bool {
+        matches!(self, Self::Status | Self::Verify(..))
+    }
+
+    /// Describes the change for the audit log, or returns `None` if the request does not change the metadata or the owner.
+    pub fn change(&self) -> Option<String> {
+        match self {
+            Self::Claim => Some("claim the remote store".to_owned()),
+            Self::Adopt(topic, partition, choice, _) => Some(format!("{topic}-{partition}: adopt {choice:?}")),
+            Self::TakeOver(cluster) => Some(format!("take the remote store over from cluster {cluster}")),
+            Self::RestoreTopic(topic, _) => Some(format!("restore the topic {}", topic.name)),
+            Self::RestoreAcls(cluster) => Some(format!("restore the ACLs of cluster {cluster}")),
+            _ => None,
+        }
+    }
+}
+
+fn invalid(reason: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::InvalidRequest, reason.into())
+}
+
+fn stopping() -> ApiError {
+    ApiError::new(ErrorCode::RequestTimedOut, "The broker is shutting down.")
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> ApiError {
+        ApiError::new(ErrorCode::KafkaStorageError, format!("Cannot use the remote store: {error}."))
+    }
+}
+
+/// Serves [`RemoteRequest`]s on one core.
+pub struct RemoteAdmin {
+    core: Core,
+    client: Rc<StoreClient>,
+    /// Lets one request that transfers objects run at a time.
+    pool: Rc<MemoryPool>,
+}
+
+impl RemoteAdmin {
+    /// Creates the service. It has its own store client, so a back-off of the uploads does not delay it.
+    pub fn new(core: &Core) -> RemoteAdmin {
+        let client = StoreClient::new(core.io(), core.config().remote_store.clone(), |_| {});
+        RemoteAdmin { core: core.clone(), client, pool: MemoryPool::new(core.memory_budget(), 0) }
+    }
+
+    /// Performs `request`, and returns its response as JSON.
+    ///
+    /// # Errors
+    /// A message for the operator if the request is invalid, or if the store or the controller fails.
+    pub async fn serve(&self, request: RemoteRequest) -> Result<Vec<u8>, ApiError> {
+        fn json(response: Result<impl Serialize, ApiError>) -> Result<Vec<u8>, ApiError> {
+            Ok(serde_json::to_vec(&response?).expect("a response can be serialized"))
+        }
+        self.client.end_backoff();
+        if matches!(request, RemoteRequest::Status) {
+            return json(self.status().await);
+        }
+        if features::version(&self.image()) < Version::V3 {
+            return Err(invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`."));
+        }
+        let _memory = self.pool.reserve(2 * REQUEST_BYTES).await;
+        match request {
+            RemoteRequest::Status => unreachable!("a status request has been answered"),
+            RemoteRequest::Verify(topic, partition, offset) => json(self.verify(&topic, partition, offset).await),
+            RemoteRequest::Claim => json(self.claim_again().await),
+            RemoteRequest::PlanAdoption(topic, partition, choice) => json(self.plan(&topic, partition, &choice).await),
+            RemoteRequest::Adopt(topic, partition, choice, sequence) => {
+                json(self.adopt(&topic, partition, &choice, sequence).await)
+            }
+            RemoteRequest::FindBackup => json(restore::find_backup(self).await),
+            RemoteRequest::ListPartitions(after) => json(restore::list_partitions(self, &after).await),
+            RemoteRequest::TakeOver(cluster) => json(restore::take_over(self, &cluster).await),
+            RemoteRequest::PreparePartition(id, partition) => json(restore::prepare(self, &id, partition).await),
+            RemoteRequest::RestoreTopic(topic, pointers) => json(restore::create_topic(self, topic, pointers).await),
+            RemoteRequest::ReadOffsets(cluster, partition) => json(restore::offsets(self, &cluster, partition).await),
+            RemoteRequest::RestoreAcls(cluster) => json(restore::acls(self, &cluster).await),
+        }
+    }
+
+    fn image(&self) -> LocalImage {
+        self.core.image()
+    }
+
+    fn catalog(&self) -> Rc<Catalog> {
+        Catalog::new(&self.client, self.core.memory_budget())
+    }
+
+    async fn check_owner(&self) -> Result<(), StoreError> {
+        let image = self.image();
+        self.client.check_owner(&image.cluster_id, image.remote.owner.as_deref()).await
+    }
+
+    async fn submit(&self, request: ControllerRequest) -> Result<(), ApiError> {
+        match self.core.controller(request).await {
+            Some(ControllerReply::Done(result)) => result,
+            _ => Err(stopping()),
+        }
+    }
+
+    /// Checks that the store is this cluster's, and first claims it if the cluster has not used one yet (TS6).
+    async fn claim(&self) -> Result<(), ApiError> {
+        self.check_owner().await?;
+        let image = self.image();
+        if image.remote.owner.is_none() {
+            let marker = self.client.put_new_marker(&image.cluster_id).await?;
+            self.submit(ControllerRequest::ChangeRemote(vec![RemoteChange::Claim(marker)])).await?;
+            self.check_owner().await?;
+        }
+        Ok(())
+    }
+
+    async fn claim_again(&self) -> Result<(), ApiError> {
+        let image = self.image();
+        if let Some(marker) = &image.remote.owner {
+            self.client.check_owner(&image.cluster_id, None).await?;
+            self.client.put_marker(&image.cluster_id, marker).await?;
+        }
+        self.claim().await
+    }
+
+    async fn status(&self) -> Result<BrokerStatus, ApiError> {
+        let (mut partitions, image) = (Vec::new(), self.image());
+        for shard in 0..self.core.shards() {
+            let Some(Reply::RemoteStatus(own)) = self.core.request(shard, Request::RemoteStatus).await else {
+                return Err(stopping());
+            };
+            partitions.extend(own);
+        }
+        let mut leaderless = Vec::new();
+        for topic in image.topics.values().filter(|topic| is_tiered(&topic.configs)) {
+            let indexes = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader < 0);
+            leaderless.extend(indexes.map(|(index, _)| (topic.name.clone(), index)));
+        }
+        let store_error = self.check_owner().await.err().map(|error| error.to_string());
+        Ok(BrokerStatus { store_error, partitions, leaderless })
+    }
+
+    fn find(&self, topic: &str, partition: i32) -> Result<(PartitionId, RemotePointer), ApiError> {
+        let image = self.image();
+        let found = image.topic(topic).filter(|it| is_tiered(&it.configs) && image.has_partition(it.id, partition));
+        let topic_id = found.ok_or_else(|| invalid(format!("There is no tiered partition {topic}-{partition}.")))?.id;
+        Ok((PartitionId { topic_id, partition }, image.remote.pointer(topic_id, partition)))
+    }
+
+    async fn verify(&self, topic: &str, partition: i32, offset: i64) -> Result<Verified, ApiError> {
+        let mut attempts = 0;
+        loop {
+            let (id, pointer) = self.find(topic, partition)?;
+            let verified = verify::verify(&self.client, &self.catalog(), id, &pointer, offset).await?;
+            if verified.problems.is_empty() {
+                return Ok(verified);
+            }
+            // In the wrong store every object is missing. A commit deletes objects, and a response can be damaged.
+            self.check_owner().await?;
+            attempts += usize::from(self.find(topic, partition)?.1 == pointer);
+            if attempts == 2 {
+                return Ok(verified);
+            }
+        }
+    }
+
+    async fn choose(&self, id: PartitionId, choice: &ManifestChoice) -> Result<(Listing, Option<Candidate>), ApiError> {
+        self.check_owner().await?;
+        let (listing, catalog) = (Listing::load(&self.client, id).await?, self.catalog());
+        let candidate = match choice {
+            ManifestChoice::Empty => return Ok((listing, None)),
+            // The first round has not written a manifest, so nothing has been evicted.
+            ManifestChoice::Newest if listing.max_sequence() <= 1 && listing.manifests().next().is_none() => {
+                return Ok((listing, None));
+            }
+            ManifestChoice::Newest => listing.newest(&self.client, &catalog).await?,
+            ManifestChoice::Named(name) if listing.manifests().any(|(_, known)| known == name) => {
+                Some(listing.read(&self.client, &catalog, name).await?)
+            }
+            ManifestChoice::Named(_) => None,
+        };
+        if candidate.is_none() {
+            let names: Vec<_> = listing.manifests().map(|(_, name)| name).collect();
+            return Err(invalid(format!(
+                "The manifest is missing or unreadable. Name another with --manifest, or give up the remote records \
+                 with --empty. The store has {names:?}."
+            )));
+        }
+        Ok((listing, candidate))
+    }
+
+    async fn plan(&self, topic: &str, partition: i32, choice: &ManifestChoice) -> Result<AdoptionPlan, ApiError> {
+        let (id, current) = self.find(topic, partition)?;
+        let (_, candidate) = self.choose(id, choice).await?;
+        let mut next = current.switched_off();
+        if let Some(manifest) = candidate.as_ref().map(|it| &it.manifest) {
+            (next.start, next.end, next.end_epoch) = (next.start.max(manifest.start), manifest.end, manifest.end_epoch);
+        }
+        let reply = self.core.request(owner(id, self.core.shards()), Request::AdoptionEffect(id, Box::new(next))).await;
+        let Some(Reply::AdoptionEffect(Some(effect))) = reply else {
+            return Err(ApiError::new(ErrorCode::NotLeaderOrFollower, "The partition has moved; try again."));
+        };
+        Ok(AdoptionPlan {
+            offsets: next.start..next.end,
+            missing_objects: candidate.as_ref().map_or(0, |it| it.missing),
+            manifest: candidate.map(|it| it.name),
+            effect,
+            sequence: current.sequence,
+        })
+    }
+
+    async fn adopt(&self, topic: &str, partition: i32, choice: &ManifestChoice, sequence: u64) -> Result<(), ApiError> {
+        let (id, current) = self.find(topic, partition)?;
+        let (listing, candidate) = self.choose(id, choice).await?;
+        let next_sequence = listing.next_sequence(sequence);
+        let (pointer, min_epoch) = match candidate {
+            Some(it) => (it.copy(&self.client, id, next_sequence).await?, it.manifest.leader_epoch),
+            None => (RemotePointer { sequence: next_sequence, ..current.switched_off() }, 0),
+        };
+        self.check_owner().await?;
+        let leader = self.core.config().node_id;
+        // The reply waits until this broker has applied the change, so it has resigned before it is elected again.
+        self.submit(ControllerRequest::RestoreRemote(RemoteRestore::Adopt {
+            id,
+            leader,
+            sequence,
+            pointer,
+            min_epoch,
+        }))
+        .await?;
+        self.submit(ControllerRequest::RestoreRemote(RemoteRestore::Elect(id))).await
+    }
+}

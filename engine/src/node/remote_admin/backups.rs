@@ -1,0 +1,135 @@
+//! Writes the backups of the metadata and of committed offsets (TS26).
+//!
+//! The unfenced broker with the lowest id saves the metadata, and each group coordinator's broker saves its offsets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::{RemoteAdmin, stopping};
+use crate::coordinator::group::{GroupReply, GroupRequest};
+use crate::coordinator::{self, CoordinatorKind};
+use crate::io::YieldBudget;
+use crate::log::PartitionId;
+use crate::metadata::features;
+use crate::node::Core;
+use crate::protocol::ApiError;
+use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
+use crate::remote::backup::{self, SavedMetadata, SavedOffset, SavedOffsets};
+use crate::remote::manifest::{Checksum, seal};
+use crate::shard::message::{Reply, Request, owner};
+use crate::version::Version;
+
+/// The longest wait after a failed backup.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+struct Backups {
+    admin: RemoteAdmin,
+    /// The checksum of the last backup in each directory, if this broker has been the only writer since.
+    written: BTreeMap<String, (i32, Checksum)>,
+}
+
+/// The task that writes a broker's backups every `remote.backup.interval.ms`, if they have changed. It ends at once on a
+/// node without a store.
+pub async fn run_backups(core: Core) {
+    if core.config().remote_store.is_none() {
+        return;
+    }
+    let (mut backups, mut last_error) = (Backups { admin: RemoteAdmin::new(&core), written: BTreeMap::new() }, None);
+    loop {
+        let image = backups.admin.image();
+        let interval = image.broker_values(&core.config().settings).number("remote.backup.interval.ms");
+        let mut delay = Duration::from_millis(interval as u64);
+        let is_ready = features::version(&image) >= Version::V3 && !core.has_stale_metadata();
+        drop(image);
+        let error = if is_ready { backups.write_all().await.err() } else { None };
+        if !is_ready || error.is_some() {
+            delay = delay.min(MAX_RETRY_DELAY);
+        }
+        match (&error, &last_error) {
+            (Some(ApiError { message: Some(message), .. }), None) => {
+                tracing::error!("cannot back up the metadata and group offsets; will retry. {message}")
+            }
+            (None, Some(_)) if is_ready => tracing::info!("the backups in the remote store are up to date again"),
+            _ => {}
+        }
+        last_error = if is_ready { error } else { last_error };
+        core.io().sleep(delay).await;
+    }
+}
+
+impl Backups {
+    async fn write_all(&mut self) -> Result<(), ApiError> {
+        self.admin.claim().await?;
+        let (image, core) = (self.admin.image(), self.admin.core.clone());
+        let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
+        let directory = backup::metadata_directory(&image.cluster_id);
+        if is_single_node || image.brokers.keys().find(|id| !image.is_fenced(**id)) == Some(&own) {
+            self.write(directory, 0, &SavedMetadata::of(&image, &YieldBudget::new(core.io())).await, false).await?;
+        } else {
+            self.written.remove(&directory);
+        }
+        let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(()) };
+        for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, it)| is_single_node || it.leader == own) {
+            if let Some(offsets) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
+                let directory = format!("{}/{partition}", backup::offsets_directory(&image.cluster_id));
+                self.write(directory, state.leader_epoch, &offsets, offsets.is_empty()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `contents` unless this broker has already done so in the leader epoch `epoch`.
+    async fn write(
+        &mut self,
+        directory: String,
+        epoch: i32,
+        contents: &impl Serialize,
+        is_empty: bool,
+    ) -> Result<(), ApiError> {
+        let sealed = Bytes::from(seal(contents));
+        let (_memory, version) = (self.admin.pool.reserve(2 * sealed.len()).await, (epoch, Checksum::of(&sealed)));
+        if self.written.get(&directory) != Some(&version) {
+            // A failed write may take effect.
+            self.written.remove(&directory);
+            backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
+            self.written.insert(directory, version);
+        }
+        Ok(())
+    }
+
+    /// Returns the offsets of a coordinator partition, or `None` if its coordinator is loading or has moved.
+    async fn offsets(&self, id: PartitionId) -> Result<Option<SavedOffsets>, ApiError> {
+        let core = &self.admin.core;
+        let send = async |request| {
+            let request = Request::Coordinate(id, coordinator::Request::Group(request));
+            match core.request(owner(id, core.shards()), request).await.ok_or_else(stopping)? {
+                Reply::Coordinate(coordinator::Reply::Group(reply)) => Ok::<_, ApiError>(Some(reply)),
+                _ => Ok(None),
+            }
+        };
+        let list = GroupRequest::List { states: Arc::default(), types: Arc::default() };
+        let (Some(GroupReply::List(groups)), mut saved) = (send(list).await?, SavedOffsets::new()) else {
+            return Ok(None);
+        };
+        for group in groups {
+            let request =
+                OffsetFetchRequestGroup { group_id: group.group_id.clone(), topics: None, ..Default::default() };
+            let fetch = GroupRequest::Fetch { request, stable: false, max_bytes: usize::MAX };
+            let Some(GroupReply::Fetch(fetched, _)) = send(fetch).await? else { return Ok(None) };
+            for topic in fetched.topics.into_vec() {
+                let offset = |it: &OffsetFetchResponsePartitions<'_>| SavedOffset {
+                    partition: it.partition_index,
+                    offset: it.committed_offset,
+                    metadata: it.metadata.as_deref().unwrap_or_default().to_owned(),
+                };
+                let offsets = topic.partitions.iter().filter(|it| it.committed_offset >= 0).map(offset).collect();
+                saved.entry(group.group_id.to_string()).or_default().insert(topic.name.to_string(), offsets);
+            }
+        }
+        Ok(Some(saved))
+    }
+}

@@ -1,0 +1,257 @@
+//! Writes the objects of one upload round, up to the manifest that the round then commits (TS7).
+//!
+//! A failed PUT is repeated with the same name and bytes, for as long as the round is wanted. Nothing is deleted here:
+//! the caller deletes the objects that the new manifest has dropped once the commit has taken effect.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::catalog::Catalog;
+use super::client::StoreClient;
+use super::index::{ObjectIndex, RemoteChecksumRange};
+use super::manifest::{Checksum, Entry, Manifest, PAGE_ENTRIES, seal};
+use super::memory::{MemoryPool, PoolMemory};
+use super::names::{self, RoundId};
+use crate::io::store::StoreError;
+use crate::io::{Class, local};
+use crate::log::PartitionId;
+use crate::log::maintenance::log_state::LogState;
+use crate::log::producers::aborted::AbortedTransaction;
+use crate::metadata::remote::RemotePointer;
+use crate::record::batches;
+
+const MAX_PART_BYTES: usize = 8 << 20;
+const MAX_RANGE_BYTES: usize = 1 << 20;
+const MAX_PUTS_IN_FLIGHT: usize = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often a new object may fail its read-back. The damage may have been in the response.
+const READ_BACK_ATTEMPTS: usize = 3;
+
+/// Why a round ended without a commit.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RoundError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("cannot read the local log: {0}")]
+    Log(#[from] std::io::Error),
+    /// The leader, the pointer or the log start offset has changed, so the round's objects are of no use.
+    #[error("the upload is no longer needed")]
+    Obsolete,
+}
+
+/// The circumstances that a round depends on.
+pub(crate) trait RoundOwner {
+    /// Returns true while the round could still be committed.
+    fn is_current(&self) -> bool;
+    /// Returns true if the broker holds its controller lease. This limits how late a deposed leader's PUT can arrive.
+    fn has_lease(&self) -> bool;
+}
+
+pub(crate) struct RoundWriter {
+    client: Rc<StoreClient>,
+    pool: Rc<MemoryPool>,
+    owner: Rc<dyn RoundOwner>,
+    id: PartitionId,
+    round: RoundId,
+    /// Each gets a value once its PUT has succeeded.
+    in_flight: VecDeque<local::Receiver<()>>,
+    written: Vec<(String, Checksum)>,
+}
+
+/// An object whose records are being written.
+pub(crate) struct OpenObject {
+    entry: Entry,
+    ranges: Vec<RemoteChecksumRange>,
+    /// The part that is being filled.
+    part: Option<(Vec<u8>, PoolMemory)>,
+}
+
+impl OpenObject {
+    /// Returns one past the last offset so far.
+    pub(crate) fn end(&self) -> i64 {
+        self.entry.to
+    }
+}
+
+impl RoundWriter {
+    /// Begins the round that follows `pointer`. `pool` holds the buffers.
+    pub(crate) fn new(
+        client: &Rc<StoreClient>,
+        pool: &Rc<MemoryPool>,
+        owner: Rc<dyn RoundOwner>,
+        id: PartitionId,
+        pointer: &RemotePointer,
+    ) -> RoundWriter {
+        let round = RoundId { sequence: pointer.sequence + 1, nonce: client.io().random_u64() };
+        RoundWriter {
+            client: client.clone(),
+            pool: pool.clone(),
+            owner,
+            id,
+            round,
+            in_flight: VecDeque::new(),
+            written: Vec::new(),
+        }
+    }
+
+    fn part_bytes(&self) -> usize {
+        (self.pool.limit() / MAX_PUTS_IN_FLIGHT).min(MAX_PART_BYTES)
+    }
+
+    pub(crate) fn begin_object(&self, from: i64) -> OpenObject {
+        let entry = Entry { stem: self.round.stem(from), from, to: from, max_timestamp: -1, ..Entry::default() };
+        OpenObject { entry, ranges: Vec::new(), part: None }
+    }
+
+    /// Waits for memory, and returns how many bytes of batches the caller should pass to [`RoundWriter::append`] next.
+    pub(crate) async fn prepare_append(&mut self, object: &mut OpenObject) -> Result<usize, RoundError> {
+        let (part_bytes, range_bytes) = (self.part_bytes(), self.part_bytes().min(MAX_RANGE_BYTES));
+        if object.part.as_ref().is_some_and(|(part, _)| part.len() + range_bytes / 2 > part_bytes) {
+            self.end_part(object).await?;
+        }
+        if object.part.is_none() {
+            object.part = Some((Vec::new(), self.pool.reserve(part_bytes).await));
+        }
+        Ok(range_bytes.min(part_bytes - object.part.as_ref().map_or(0, |(part, _)| part.len())))
+    }
+
+    /// Adds one or more whole batches to `object`, as one checksum range.
+    pub(crate) fn append(&self, object: &mut OpenObject, chunks: &[Bytes]) {
+        let (part, memory) = object.part.as_mut().expect("an append must be prepared");
+        let (entry, position) = (&mut object.entry, part.len());
+        part.reserve_exact(self.part_bytes().max(position + chunks.iter().map(Bytes::len).sum::<usize>()) - position);
+        memory.resize(part.capacity());
+        chunks.iter().for_each(|chunk| part.extend_from_slice(chunk));
+        let all = || batches(&part[position..]).map(|batch| batch.expect("a log returns whole batches"));
+        let to = all().last().expect("a checksum range has a batch").last_offset() + 1;
+        let max_timestamp = all().map(|batch| batch.max_timestamp()).fold(-1, i64::max);
+        let Checksum { bytes: length, crc } = Checksum::of(&part[position..]);
+        assert!(to > entry.to, "the batches of an object must be in offset order");
+        object.ranges.push(RemoteChecksumRange {
+            from: entry.to,
+            to,
+            part: entry.parts,
+            position: position as u32,
+            length,
+            crc,
+            max_timestamp,
+        });
+        (entry.to, entry.bytes) = (to, entry.bytes + u64::from(length));
+        entry.max_timestamp = entry.max_timestamp.max(max_timestamp);
+    }
+
+    /// Starts writing the part that is being filled, which releases its memory in time.
+    pub(crate) async fn end_part(&mut self, object: &mut OpenObject) -> Result<(), RoundError> {
+        let Some((part, memory)) = object.part.take().filter(|(part, _)| !part.is_empty()) else { return Ok(()) };
+        object.entry.parts += 1;
+        self.put(names::part(self.id, &object.entry.stem, object.entry.parts - 1), part.into(), memory).await
+    }
+
+    /// Starts writing the index of `object`, and returns its entry. `state` is the log state at its end.
+    pub(crate) async fn end_object(
+        &mut self,
+        mut object: OpenObject,
+        aborted: Vec<AbortedTransaction>,
+        state: &LogState,
+        received_s: u32,
+    ) -> Result<Entry, RoundError> {
+        self.end_part(&mut object).await?;
+        let (index, state) = (ObjectIndex { ranges: object.ranges, aborted }.encode(), state.encode());
+        let entry = Entry { received_s, index: Checksum::of(&index), state: Checksum::of(&state), ..object.entry };
+        self.put_small(names::index(self.id, &entry.stem), [index, state].concat()).await?;
+        Ok(entry)
+    }
+
+    /// Drops the objects below its start from `manifest`, moves old entries to pages, and writes the result once all
+    /// other objects are durable. Returns the pointer to commit, and the names that the manifest no longer has.
+    pub(crate) async fn finish(
+        &mut self,
+        catalog: &Catalog,
+        mut manifest: Manifest,
+    ) -> Result<(RemotePointer, Vec<String>), RoundError> {
+        let (id, start, mut dropped) = (self.id, manifest.start, Vec::new());
+        let mut keep_live = |objects: &[Entry]| {
+            let (old, live) = objects.split_at(objects.partition_point(|object| object.to <= start));
+            dropped.extend(old.iter().flat_map(|object| object.names(id)));
+            live.to_vec()
+        };
+        manifest.objects = keep_live(&manifest.objects);
+        let (mut oldest, mut old_pages) = (None, Vec::new());
+        while let Some(page) = manifest.pages.first().filter(|_| oldest.is_none()).cloned() {
+            let objects = catalog.page(id, &page).await?;
+            let live = keep_live(&objects);
+            oldest = live.first().map(Entry::summary);
+            if live.len() < objects.len() {
+                old_pages.push(manifest.pages.remove(0));
+                if !live.is_empty() {
+                    manifest.pages.insert(0, self.put_page(&live).await?);
+                }
+            }
+        }
+        dropped.extend(old_pages.iter().flat_map(|page| page.names(id)));
+        let oldest = oldest.or(manifest.objects.first().map(Entry::summary)).unwrap_or_default();
+        while manifest.objects.len() > 2 * PAGE_ENTRIES {
+            let objects: Vec<Entry> = manifest.objects.drain(..PAGE_ENTRIES).collect();
+            manifest.pages.push(self.put_page(&objects).await?);
+        }
+        assert!(manifest.is_valid(), "a manifest must cover its offsets without a gap: {manifest:?}");
+        self.wait_for_puts(0).await?;
+        let bytes = seal(&manifest);
+        let checksum = Checksum::of(&bytes);
+        self.put_small(self.round.manifest(id), bytes).await?;
+        self.wait_for_puts(0).await?;
+        Ok((manifest.pointer(self.round, checksum, oldest), dropped))
+    }
+
+    /// Reads every object of the round back and verifies it, if the store needs that (TS27).
+    pub(crate) async fn read_back(&self) -> Result<(), RoundError> {
+        for (name, checksum) in self.written.iter().filter(|_| self.client.needs_read_back()) {
+            let (_memory, mut losses) = (self.pool.reserve(checksum.bytes as usize).await, 0);
+            while let Err(error) = self.client.get_one(name, 0, *checksum).await {
+                losses += usize::from(error.kind.is_object_lost());
+                if losses == READ_BACK_ATTEMPTS || !self.owner.is_current() {
+                    return Err(error.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn put_page(&mut self, objects: &[Entry]) -> Result<Entry, RoundError> {
+        let bytes = serde_json::to_vec(objects).expect("a page can be serialized");
+        let page = Entry::of_page(self.round.stem(objects[0].from), objects, Checksum::of(&bytes));
+        self.put_small(names::page(self.id, &page.stem), bytes).await?;
+        Ok(page)
+    }
+
+    async fn put_small(&mut self, name: String, bytes: Vec<u8>) -> Result<(), RoundError> {
+        let memory = self.pool.reserve(bytes.len()).await;
+        self.put(name, bytes.into(), memory).await
+    }
+
+    async fn put(&mut self, name: String, bytes: Bytes, memory: PoolMemory) -> Result<(), RoundError> {
+        self.written.push((name.clone(), Checksum::of(&bytes)));
+        let ((sender, receiver), client, owner) = (local::oneshot(), self.client.clone(), self.owner.clone());
+        self.client.io().spawn(Class::Maintenance, async move {
+            let _memory = memory;
+            while owner.is_current() {
+                if client.put(&name, &bytes, || owner.has_lease() && owner.is_current()).await.is_ok() {
+                    return sender.send(());
+                }
+                client.io().sleep(RETRY_DELAY).await;
+            }
+        });
+        self.in_flight.push_back(receiver);
+        self.wait_for_puts(MAX_PUTS_IN_FLIGHT - 1).await
+    }
+
+    async fn wait_for_puts(&mut self, max_in_flight: usize) -> Result<(), RoundError> {
+        while self.in_flight.len() > max_in_flight {
+            self.in_flight.pop_front().expect("a PUT is in flight").await.ok_or(RoundError::Obsolete)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,326 @@
+//! Schedules the leader's work on the remote tier of each partition.
+//!
+//! A periodic pass does the work that needs no store, so that retention limits the disk during an outage. It queues the
+//! partitions that have other work. Each partition has at most one job at a time (TS7), and an idle one has none.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::round::Leadership;
+use super::{RemoteTier, TierStatus};
+use crate::controller::remote::{PointerChange, RemoteChange};
+use crate::io::{Class, Instant, YieldBudget};
+use crate::log::PartitionId;
+use crate::record::control::EndTransactionMarker;
+use crate::remote::client::LaneLimits;
+use crate::remote::memory::MemoryPool;
+use crate::remote::writer::RoundError;
+use crate::shard::context::ShardContext;
+use crate::shard::fetch::Fetcher;
+use crate::shard::storage::LogStore;
+use crate::shard::upcalls::{ReplicaEvents, Upcall};
+
+/// The memory for upload buffers, in 64ths of the core's memory.
+const BUFFER_SHARES: usize = 2;
+/// The longest time between two passes.
+const MAX_PASS_INTERVAL: Duration = Duration::from_secs(2);
+/// A round starts before the task interval is over if this much waits.
+const URGENT_BYTES: u64 = 1 << 30;
+const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
+/// An upper bound on the size of a transaction marker.
+const MARKER_BYTES: usize = 128;
+const FROZEN: &str = "it is frozen, because the store may be newer than the metadata; run `corelog remote adopt`";
+
+/// The scheduler's state for a partition that this broker leads.
+#[derive(Default)]
+struct Schedule {
+    /// The leader epoch and the pointer's generation that the other fields refer to.
+    term: (i32, u32),
+    /// True while a job is queued or running.
+    is_busy: bool,
+    next_job: Instant,
+    next_sweep: Instant,
+    /// True once a sweep has succeeded. No round starts before that.
+    is_swept: bool,
+    /// True if the last sweep found objects of an abandoned round, which can be deleted after the next commit.
+    has_undecided: bool,
+    /// The reason why the last job failed, or that the partition is frozen. It has been logged.
+    stall_reason: Option<String>,
+}
+
+/// Uploads segments, applies retention to the remote tier, and deletes its obsolete objects.
+pub(crate) struct Uploader {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    remote: Rc<RemoteTier>,
+    fetcher: Rc<Fetcher>,
+    replicas: Upcall<dyn ReplicaEvents>,
+    pool: Rc<MemoryPool>,
+    schedules: RefCell<BTreeMap<PartitionId, Schedule>>,
+    queue: RefCell<VecDeque<Leadership>>,
+    workers: Cell<usize>,
+}
+
+impl Uploader {
+    pub(in crate::shard) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        remote: &Rc<RemoteTier>,
+        fetcher: &Rc<Fetcher>,
+        replicas: &Upcall<dyn ReplicaEvents>,
+    ) -> Uploader {
+        Uploader {
+            context: context.clone(),
+            store: store.clone(),
+            remote: remote.clone(),
+            fetcher: fetcher.clone(),
+            replicas: replicas.clone(),
+            pool: MemoryPool::new(&context.memory_budget, BUFFER_SHARES),
+            schedules: RefCell::default(),
+            queue: RefCell::default(),
+            workers: Cell::new(0),
+        }
+    }
+
+    fn setting(&self, name: &str) -> i64 {
+        self.context.image().broker_values(&self.context.settings).number(name)
+    }
+
+    /// The task that runs the passes until the shard shuts down.
+    pub(in crate::shard) async fn run(self: Rc<Self>) {
+        let (io, yield_budget) = (&self.context.io, YieldBudget::new(&self.context.io));
+        while !self.context.is_shutting_down() {
+            let interval = Duration::from_millis(self.setting("remote.log.manager.task.interval.ms").max(1) as u64);
+            let max_workers = self.apply_limits();
+            self.remote.reader.expire();
+            let now_ms = self.context.steady_clock.trusted_now_ms(io);
+            let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
+            let (mut lag_bytes, mut bytes) = (0, 0);
+            for id in ids {
+                yield_budget.spend(1).await;
+                let Some(leadership) = self.leadership(id) else { continue };
+                lag_bytes += leadership.log.borrow().uploadable_bytes();
+                bytes += self.remote.pointer(id).bytes;
+                self.check(leadership, interval, now_ms);
+            }
+            let (mut schedules, stats) = (self.schedules.take(), &io.stats().remote);
+            schedules.retain(|id, schedule| schedule.is_busy || self.context.leads_in(*id).is_some());
+            stats.stalled_partitions.set(schedules.values().filter(|it| it.stall_reason.is_some()).count() as i64);
+            self.schedules.replace(schedules);
+            stats.lag_bytes.set(lag_bytes as i64);
+            stats.bytes.set(bytes as i64);
+            while self.workers.get() < max_workers.min(self.queue.borrow().len()) {
+                self.workers.update(|count| count + 1);
+                io.spawn(Class::Maintenance, self.clone().work());
+            }
+            io.sleep(interval.min(MAX_PASS_INTERVAL)).await;
+        }
+    }
+
+    /// Describes the tiered partitions that this shard leads.
+    pub(in crate::shard) async fn status(&self) -> Vec<TierStatus> {
+        let (image, ids) = (self.context.image(), self.context.partitions.borrow().keys().copied().collect::<Vec<_>>());
+        let describe = |id: PartitionId| {
+            let (leadership, pointer) = (self.leadership(id)?, self.remote.pointer(id));
+            let log = Some(leadership.log.borrow()).filter(|log| log.is_tiered())?;
+            Some(TierStatus {
+                topic: image.topics.get(&id.topic_id)?.name.clone(),
+                partition: id.partition,
+                log_start_offset: log.earliest_offset(),
+                local_start_offset: log.log_start_offset(),
+                remote_end_offset: pointer.end,
+                local_only_records: (log.log_end_offset() - log.upload_start()).max(0) as u64,
+                local_bytes: log.segments().iter().map(|it| it.size).sum::<u64>() + log.undrained_bytes() as u64,
+                remote_bytes: pointer.bytes,
+                lag_bytes: log.uploadable_bytes(),
+                is_frozen: pointer.is_frozen,
+                stall_reason: match pointer.is_frozen {
+                    true => Some(FROZEN.to_owned()),
+                    false => self
+                        .schedules
+                        .borrow()
+                        .get(&id)
+                        .and_then(|it| it.stall_reason.clone())
+                        .filter(|it| it != FROZEN),
+                },
+            })
+        };
+        YieldBudget::new(&self.context.io).map(ids, describe).await.into_iter().flatten().collect()
+    }
+
+    /// Gives the store client this shard's share of the broker's limits. Returns the number of jobs to run at a time.
+    fn apply_limits(&self) -> usize {
+        let shards = self.context.shards;
+        let lane = |pool: &str, rate: Option<&str>| LaneLimits {
+            concurrency: (self.setting(pool) as usize).div_ceil(shards),
+            bytes_per_second: rate.map_or(f64::INFINITY, |rate| self.setting(rate) as f64 / shards as f64),
+        };
+        let copy =
+            lane("remote.log.manager.copier.thread.pool.size", Some("remote.log.manager.copy.max.bytes.per.second"));
+        let fetch = lane("remote.log.reader.threads", Some("remote.log.manager.fetch.max.bytes.per.second"));
+        // A Kafka thread handles one partition, for which up to four requests are in flight here.
+        let per_partition = |lane: LaneLimits| LaneLimits { concurrency: 4 * lane.concurrency, ..lane };
+        let expiration = lane("remote.log.manager.expiration.thread.pool.size", None);
+        self.remote.client.set_limits([per_partition(copy), per_partition(fetch), expiration]);
+        copy.concurrency
+    }
+
+    /// Returns `None` unless this broker leads the partition, and that has or had a remote tier.
+    fn leadership(&self, id: PartitionId) -> Option<Leadership> {
+        let partitions = self.context.partitions.borrow();
+        let partition = partitions.get(&id)?;
+        let is_relevant = partition.log.borrow().is_tiered() || self.remote.pointer(id).sequence > 0;
+        partition.epoch_if_leader().filter(|_| is_relevant).map(|epoch| Leadership {
+            context: self.context.clone(),
+            store: self.store.clone(),
+            remote: self.remote.clone(),
+            fetcher: self.fetcher.clone(),
+            pool: self.pool.clone(),
+            id,
+            epoch,
+            log: partition.log.clone(),
+        })
+    }
+
+    /// Does a partition's work that needs no store, and queues a job if there is more.
+    fn check(&self, leadership: Leadership, interval: Duration, now_ms: Option<i64>) {
+        let (Leadership { id, epoch, log, .. }, now) = (&leadership, self.context.io.now());
+        let (pointer, is_tiered) = (self.remote.pointer(*id), log.borrow().is_tiered());
+        if is_tiered {
+            let mut state = log.borrow_mut();
+            if let Some(start) = state.retention_start_offset(now_ms).filter(|start| *start > pointer.start) {
+                self.remote.request(RemoteChange::Pointer(*id, *epoch, PointerChange::RaiseStart(start)));
+            }
+            if now_ms.is_some_and(|now_ms| state.request_roll_if_old(now_ms)) || state.needs_checkpoint() {
+                self.store.dirty_logs.mark_dirty(log, &mut state);
+            }
+        }
+        let mut schedules = self.schedules.borrow_mut();
+        let (term, is_new) = ((*epoch, pointer.generation), !schedules.contains_key(id));
+        let schedule = schedules.entry(*id).or_default();
+        if schedule.is_busy {
+            return;
+        }
+        if is_new || schedule.term != term {
+            // Sweeps are spread over the day, except those that delete the objects of a tier that was switched off.
+            let is_emptied = pointer.sequence > 0 && pointer.manifest_bytes == 0;
+            let delay = if is_emptied { 0 } else { self.context.io.random_u64() % SWEEP_INTERVAL.as_secs() };
+            *schedule = Schedule { term, next_sweep: now + Duration::from_secs(delay), ..Schedule::default() };
+        }
+        let has_lost_markers = self.context.partitions.borrow().get(id).is_some_and(|it| it.has_lost_markers());
+        if pointer.is_frozen && schedule.stall_reason.as_deref() != Some(FROZEN) {
+            schedule.stall_reason = Some(FROZEN.to_owned());
+            tracing::error!(
+                partition = %log.borrow().name,
+                "the partition's remote tier is frozen, because the store may have commits that the metadata has lost. \
+                 Nothing is uploaded, evicted or deleted until you run `corelog remote adopt`"
+            );
+        }
+        let is_due = now >= schedule.next_job
+            || schedule.stall_reason.is_none() && log.borrow().uploadable_bytes() >= URGENT_BYTES;
+        let has_work = || {
+            now >= schedule.next_sweep
+                || is_tiered
+                    && (schedule.has_undecided || leadership.needs_round() || leadership.is_retention_due(now_ms))
+        };
+        if has_lost_markers || is_due && !pointer.is_frozen && has_work() {
+            (schedule.is_busy, schedule.next_job) = (true, now + interval);
+            let mut queue = self.queue.borrow_mut();
+            if has_lost_markers { queue.push_front(leadership) } else { queue.push_back(leadership) }
+        }
+    }
+
+    async fn work(self: Rc<Self>) {
+        while let Some(leadership) = self.next_job() {
+            let result = self.run_job(&leadership).await;
+            self.update(leadership.id, |schedule| {
+                schedule.is_busy = false;
+                match &result {
+                    Ok(()) => schedule.stall_reason = None,
+                    Err(RoundError::Obsolete) => {}
+                    // The client logs the failures of the whole store.
+                    Err(RoundError::Store(error)) if !error.kind.is_object_lost() => schedule.stall_reason = Some(error.to_string()),
+                    Err(error) if schedule.stall_reason.replace(error.to_string()).is_some() => {}
+                    Err(error) => tracing::error!(
+                        partition = %leadership.log.borrow().name,
+                        "cannot update the partition's remote tier ({error}); its segments stay on the local disk. Will retry"
+                    ),
+                }
+            });
+        }
+        self.workers.update(|count| count - 1);
+    }
+
+    fn next_job(&self) -> Option<Leadership> {
+        self.queue.borrow_mut().pop_front().filter(|_| !self.context.is_shutting_down())
+    }
+
+    fn update<T>(&self, id: PartitionId, change: impl FnOnce(&mut Schedule) -> T) -> T {
+        change(self.schedules.borrow_mut().get_mut(&id).expect("a partition with a job has a schedule"))
+    }
+
+    async fn run_job(&self, leadership: &Leadership) -> Result<(), RoundError> {
+        let (id, io) = (leadership.id, &self.context.io);
+        self.restore_markers(leadership).await?;
+        if self.remote.pointer(id).is_frozen || self.context.leads_in(id) != Some(leadership.epoch) {
+            return Err(RoundError::Obsolete);
+        }
+        let now_ms = self.context.steady_clock.trusted_now_ms(io);
+        if leadership.log.borrow().is_tiered() && leadership.is_retention_due(now_ms) {
+            leadership.apply_retention(now_ms).await?;
+        }
+        // The listing also reveals metadata that is older than the store, before a round could overwrite its history.
+        if self.update(id, |schedule| !schedule.is_swept || io.now() >= schedule.next_sweep) {
+            self.sweep(leadership).await?;
+        }
+        let has_undecided = self.update(id, |schedule| schedule.has_undecided);
+        if leadership.needs_round() || has_undecided && leadership.log.borrow().is_tiered() {
+            let result = leadership.run_round().await;
+            if result.is_err() || has_undecided {
+                self.update(id, |schedule| schedule.next_sweep = io.now());
+            }
+            result?;
+        }
+        Ok(())
+    }
+
+    async fn sweep(&self, leadership: &Leadership) -> Result<(), RoundError> {
+        let has_undecided = leadership.sweep().await?;
+        let next_sweep = self.context.io.now() + SWEEP_INTERVAL;
+        self.update(leadership.id, |it| {
+            (it.is_swept, it.has_undecided, it.next_sweep) = (true, has_undecided, next_sweep)
+        });
+        Ok(())
+    }
+
+    /// Ends the transactions whose markers the log has lost, as the last object's index has them ended (TS17).
+    async fn restore_markers(&self, leadership: &Leadership) -> Result<(), RoundError> {
+        let (id, catalog) = (leadership.id, &self.remote.catalog);
+        while self.context.partitions.borrow().get(&id).is_some_and(|it| it.has_lost_markers()) {
+            let pointer = self.remote.pointer(id);
+            let index = match pointer.has_records() {
+                true => catalog.index(id, &catalog.object_at(id, &pointer, pointer.end - 1).await?).await?,
+                false => Rc::default(),
+            };
+            self.context.journal.wait_for_capacity(MARKER_BYTES).await;
+            let mut partitions = self.context.partitions.borrow_mut();
+            let partition = partitions.get_mut(&id).filter(|it| it.epoch_if_leader() == Some(leadership.epoch));
+            let is_applied = leadership.log.borrow().remote().end == pointer.end && !self.context.is_shutting_down();
+            let partition = partition.filter(|_| is_applied).ok_or(RoundError::Obsolete)?;
+            let marker = leadership.log.borrow_mut().producers_with_lost_markers().first().map(|producer| {
+                let mut aborted = index.aborted.iter().filter(|it| it.last_offset >= pointer.end);
+                EndTransactionMarker {
+                    committed: !aborted.any(|it| it.producer_id == producer.producer_id),
+                    producer_id: producer.producer_id,
+                    producer_epoch: producer.epoch,
+                    coordinator_epoch: producer.coordinator_epoch,
+                }
+            });
+            partition.restore_marker(&self.context.journal, marker, self.context.io.wall_clock_ms());
+            self.replicas.get().records_appended(partition);
+        }
+        Ok(())
+    }
+}

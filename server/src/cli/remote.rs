@@ -1,0 +1,311 @@
+//! The `corelog remote` subcommands, which inspect and repair tiered storage. The brokers access the store.
+
+mod restore;
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Write};
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use engine::node::remote_admin::{
+    AdoptionEffect, AdoptionPlan, BrokerStatus, ManifestChoice, RemoteRequest, TierStatus, Verified,
+};
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use serde::Serialize;
+
+use super::connect::ConnectArgs;
+use super::status::{UNHEALTHY, columns};
+use crate::admin::Admin;
+
+/// The subcommands of `corelog remote`.
+#[derive(Debug, Subcommand)]
+pub enum RemoteCommand {
+    /// Show each tiered topic's size in the store, its upload lag, and any stalled partitions. Exits with status 3 if a
+    /// partition is stalled or a broker cannot use the store
+    Status {
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+        /// Print every partition, as one JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Check that every object exists and passes its checksum. This reads all remote records. Exits with status 3 if an
+    /// object is missing or corrupt
+    Verify {
+        /// The topic to check [default: all tiered topics]
+        topic: Option<String>,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+    },
+    /// Write the cluster's owner marker to the store again, after it was deleted. Check the bucket or the mount first
+    Claim {
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+    },
+    /// Continue frozen partitions with the newest manifest in the store. Shows the records that would be lost, and asks
+    Adopt {
+        /// The topic whose frozen partitions to continue
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        topic: Option<String>,
+        /// Continue the frozen partitions of all topics
+        #[arg(long)]
+        all: bool,
+        /// Only this partition, even if it is not frozen
+        #[arg(long, value_name = "INDEX", requires = "topic")]
+        partition: Option<i32>,
+        /// File name of the manifest to adopt in place of the newest
+        #[arg(long, value_name = "NAME", requires = "partition")]
+        manifest: Option<String>,
+        /// Adopt no manifest, which deletes the partition's remote records
+        #[arg(long, requires = "partition", conflicts_with = "manifest")]
+        empty: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+    },
+    /// Restore the topics, group offsets, configs, quotas and ACLs of a lost cluster into a new cluster that has the same
+    /// --remote-store. The old cluster can no longer use the store afterwards
+    Restore {
+        /// The old cluster's id. Passing it confirms the restore without the interactive prompt
+        #[arg(long, value_name = "ID")]
+        confirm: Option<String>,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+    },
+}
+
+/// Runs a `corelog remote` subcommand and prints its result.
+///
+/// # Errors
+/// A message for the operator that explains the failure.
+pub fn run(command: RemoteCommand) -> Result<ExitCode, String> {
+    let is_healthy = match command {
+        RemoteCommand::Status { bootstrap, json } => Survey::collect(&bootstrap)?.print(json),
+        RemoteCommand::Verify { topic, bootstrap } => Survey::collect(&bootstrap)?.verify(topic.as_deref())?,
+        RemoteCommand::Claim { bootstrap } => {
+            bootstrap.connect()?.remote::<()>(&RemoteRequest::Claim)?;
+            println!("The remote store has this cluster's owner marker.");
+            true
+        }
+        RemoteCommand::Adopt { topic, partition, manifest, empty, yes, bootstrap, .. } => {
+            let choice = manifest
+                .map_or(if empty { ManifestChoice::Empty } else { ManifestChoice::Newest }, ManifestChoice::Named);
+            Survey::collect(&bootstrap)?.adopt(topic.as_deref(), partition, &choice, yes)?
+        }
+        RemoteCommand::Restore { confirm, bootstrap } => restore::run(&bootstrap, confirm)?,
+    };
+    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::from(UNHEALTHY) })
+}
+
+/// Returns a progress bar, which is drawn only in a terminal. `amounts` is the template of the text after the bar.
+fn progress(message: &'static str, length: u64, amounts: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {amounts}, {{eta}} left"));
+    ProgressBar::new(length).with_style(style.expect("the template is valid")).with_message(message)
+}
+
+fn ask(question: &str) -> String {
+    println!("{question}");
+    io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default().trim().to_owned()
+}
+
+/// A tiered partition, as its leader reports it.
+#[derive(Serialize)]
+struct Partition {
+    leader: i32,
+    #[serde(flatten)]
+    tier: TierStatus,
+}
+
+impl Partition {
+    fn name(&self) -> String {
+        format!("{}-{}", self.tier.topic, self.tier.partition)
+    }
+}
+
+/// The state of tiered storage on all brokers.
+#[derive(Default, Serialize)]
+struct Survey {
+    #[serde(skip)]
+    brokers: BTreeMap<i32, Admin>,
+    partitions: Vec<Partition>,
+    /// The reasons why partitions may be missing from the list, or why brokers cannot use the store.
+    problems: Vec<String>,
+}
+
+impl Survey {
+    fn collect(bootstrap: &ConnectArgs) -> Result<Survey, String> {
+        let (mut survey, credentials, mut admin) = (Survey::default(), bootstrap.credentials()?, bootstrap.connect()?);
+        let leaderless = admin.remote::<BrokerStatus>(&RemoteRequest::Status)?.leaderless;
+        survey
+            .problems
+            .extend(leaderless.iter().map(|(topic, index)| format!("Partition {topic}-{index} has no leader.")));
+        for (leader, address) in admin.brokers()? {
+            let connected = Admin::connect(&[address], &credentials);
+            match connected.and_then(|mut admin| Ok((admin.remote::<BrokerStatus>(&RemoteRequest::Status)?, admin))) {
+                Ok((status, admin)) => {
+                    survey.problems.extend(
+                        status.store_error.map(|error| format!("Broker {leader} cannot use the store: {error}.")),
+                    );
+                    survey.partitions.extend(status.partitions.into_iter().map(|tier| Partition { leader, tier }));
+                    survey.brokers.insert(leader, admin);
+                }
+                Err(error) => survey.problems.push(format!("Broker {leader} does not respond: {error}")),
+            }
+        }
+        survey.partitions.sort_by(|a, b| (&a.tier.topic, a.tier.partition).cmp(&(&b.tier.topic, b.tier.partition)));
+        Ok(survey)
+    }
+
+    /// Keeps only the partitions of `topic`, if one is given.
+    fn select(&mut self, topic: Option<&str>) -> Result<(), String> {
+        self.problems.iter().for_each(|problem| eprintln!("{problem}"));
+        let Some(topic) = topic else { return Ok(()) };
+        self.partitions.retain(|it| it.tier.topic == topic);
+        if self.partitions.is_empty() {
+            Err(format!("No broker leads a partition of a tiered topic {topic}"))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn print(mut self, json: bool) -> bool {
+        let stalled = self.partitions.iter().filter_map(|it| Some((it.name(), it.tier.stall_reason.as_ref()?)));
+        let stalled: Vec<_> = stalled.map(|(name, reason)| format!("Partition {name} is stalled: {reason}.")).collect();
+        self.problems.extend(stalled);
+        let text =
+            if json { serde_json::to_string(&self).expect("the status is serializable as JSON") } else { self.table() };
+        // Ignore write errors, such as a closed pipe.
+        writeln!(io::stdout(), "{text}").ok();
+        self.problems.is_empty()
+    }
+
+    fn table(&self) -> String {
+        let row = |topic: &[Partition]| {
+            let sum = |of: fn(&TierStatus) -> u64| topic.iter().map(|it| of(&it.tier)).sum::<u64>();
+            let [local, remote, lag] = [sum(|it| it.local_bytes), sum(|it| it.remote_bytes), sum(|it| it.lag_bytes)]
+                .map(|it| HumanBytes(it).to_string());
+            let (at_risk, stalled) = (sum(|it| it.local_only_records), sum(|it| it.stall_reason.is_some().into()));
+            [
+                topic[0].tier.topic.clone(),
+                topic.len().to_string(),
+                local,
+                remote,
+                lag,
+                at_risk.to_string(),
+                stalled.to_string(),
+            ]
+        };
+        let head = ["TOPIC", "PARTITIONS", "LOCAL", "REMOTE", "UPLOAD LAG", "RECORDS NOT UPLOADED", "STALLED"];
+        let table = match self.partitions.is_empty() {
+            true => "No broker leads a partition with remote.storage.enable=true.".to_owned(),
+            false => columns(head, self.partitions.chunk_by(|a, b| a.tier.topic == b.tier.topic).map(row)),
+        };
+        if self.problems.is_empty() { table } else { format!("{table}\n\n{}", self.problems.join("\n")) }
+    }
+
+    fn verify(mut self, topic: Option<&str>) -> Result<bool, String> {
+        self.select(topic)?;
+        let total = self.partitions.iter().map(|it| it.tier.remote_bytes).sum();
+        let (bar, mut problems) = (progress("Verifying", total, "{bytes} of {total_bytes}, {bytes_per_sec}"), 0);
+        for partition in &self.partitions {
+            let (admin, mut next) =
+                (self.brokers.get_mut(&partition.leader).expect("the leader has responded"), Some(0));
+            while let Some(offset) = next {
+                let request = RemoteRequest::Verify(partition.tier.topic.clone(), partition.tier.partition, offset);
+                let verified: Verified = admin.remote(&request)?;
+                bar.inc(verified.bytes);
+                verified
+                    .problems
+                    .iter()
+                    .for_each(|problem| bar.suspend(|| println!("{}: {problem}", partition.name())));
+                (next, problems) = (verified.next_offset, problems + verified.problems.len());
+            }
+        }
+        let (bytes, count) = (HumanBytes(bar.position()), self.partitions.len());
+        bar.finish_and_clear();
+        match problems {
+            0 => println!("Verified {bytes} in {count} partitions. No object is missing or corrupt."),
+            _ => {
+                println!("Verified {bytes} in {count} partitions. Ranges with missing or corrupt objects: {problems}.")
+            }
+        }
+        Ok(problems == 0 && self.problems.is_empty())
+    }
+
+    fn adopt(
+        mut self,
+        topic: Option<&str>,
+        index: Option<i32>,
+        choice: &ManifestChoice,
+        yes: bool,
+    ) -> Result<bool, String> {
+        self.select(topic)?;
+        self.partitions.retain(|it| index.map_or(it.tier.is_frozen, |index| it.tier.partition == index));
+        if self.partitions.is_empty() {
+            return match index {
+                Some(index) => Err(format!("No broker leads partition {index} of the topic")),
+                None => {
+                    println!("No partition is frozen.");
+                    Ok(self.problems.is_empty())
+                }
+            };
+        }
+        let (mut adoptions, bar) =
+            (Vec::new(), progress("Searching", self.partitions.len() as u64, "{pos} of {len} partitions"));
+        for partition in bar.wrap_iter(self.partitions.iter()) {
+            let (topic, index) = (partition.tier.topic.clone(), partition.tier.partition);
+            let admin = self.brokers.get_mut(&partition.leader).expect("the leader has responded");
+            match admin.remote::<AdoptionPlan>(&RemoteRequest::PlanAdoption(topic.clone(), index, choice.clone())) {
+                Ok(plan) => {
+                    bar.suspend(|| println!("{}: {}", partition.name(), describe(&plan)));
+                    let choice = plan.manifest.map_or(ManifestChoice::Empty, ManifestChoice::Named);
+                    adoptions.push((partition.leader, RemoteRequest::Adopt(topic, index, choice, plan.sequence)));
+                }
+                Err(error) => bar.suspend(|| println!("{}: {error}", partition.name())),
+            }
+        }
+        bar.finish_and_clear();
+        if adoptions.is_empty() || !yes && ask("Type yes to continue:") != "yes" {
+            return Err("Nothing was changed".to_owned());
+        }
+        let bar = progress("Adopting", adoptions.len() as u64, "{pos} of {len} partitions");
+        for (leader, request) in bar.wrap_iter(adoptions.iter()) {
+            self.brokers.get_mut(leader).expect("the leader has responded").remote::<()>(request)?;
+        }
+        bar.finish_and_clear();
+        println!("Continued {} of {} partitions.", adoptions.len(), self.partitions.len());
+        Ok(adoptions.len() == self.partitions.len() && self.problems.is_empty())
+    }
+}
+
+fn describe(plan: &AdoptionPlan) -> String {
+    let offsets = |range: &std::ops::Range<i64>| format!("offsets {} to {}", range.start, range.end - 1);
+    let source = match &plan.manifest {
+        Some(name) if plan.offsets.is_empty() => format!("{name} has no records"),
+        Some(name) => format!("{name} has the {}", offsets(&plan.offsets)),
+        None => "all remote records are DELETED".to_owned(),
+    };
+    let effect = match &plan.effect {
+        AdoptionEffect::None => "the local log is kept".to_owned(),
+        AdoptionEffect::DiscardsLog(range) if range.is_empty() => {
+            "the local log is empty and restarts after them".to_owned()
+        }
+        AdoptionEffect::DiscardsLog(range) => {
+            format!("the local log with the {} does not continue them and is DISCARDED", offsets(range))
+        }
+        AdoptionEffect::LeavesGap(range) => {
+            format!("neither tier has the {}, so all earlier records are DELETED", offsets(range))
+        }
+    };
+    match plan.missing_objects {
+        0 => format!("{source}; {effect}."),
+        missing => format!("{source}, but {missing} of its objects are missing; {effect}."),
+    }
+}

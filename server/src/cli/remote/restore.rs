@@ -1,0 +1,185 @@
+//! `corelog remote restore`. Every step skips work that is already done, so an interrupted restore can be run again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use engine::metadata::brokers::address;
+use engine::node::remote_admin::{
+    Backup, PreparedPartition, RemoteRequest, SavedOffset, SavedOffsets, SavedTopic, StoredPartitions,
+};
+use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use engine::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+
+use super::{ask, progress};
+use crate::admin::credentials::Credentials;
+use crate::admin::{Admin, check_error};
+use crate::cli::connect::ConnectArgs;
+
+/// How long the group coordinators of a new cluster may take to start.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+struct Restore {
+    admin: Admin,
+    credentials: Credentials,
+    /// The connections to group coordinators, by address.
+    coordinators: BTreeMap<String, Admin>,
+    problems: Vec<String>,
+}
+
+/// Restores the cluster. Returns false if something could not be restored.
+pub(super) fn run(bootstrap: &ConnectArgs, confirm: Option<String>) -> Result<bool, String> {
+    let (admin, credentials) = (bootstrap.connect()?, bootstrap.credentials()?);
+    let mut restore = Restore { admin, credentials, coordinators: BTreeMap::new(), problems: Vec::new() };
+    let backup: Backup = restore.admin.remote(&RemoteRequest::FindBackup)?;
+    let (id, stored) = (&backup.cluster_id, restore.list_partitions()?);
+    match backup.time_ms.map(|ms| UNIX_EPOCH + Duration::from_secs(ms.unsigned_abs() / 1000)) {
+        Some(time) => println!(
+            "Cluster {id} last changed its backup at {}, with {} topics.",
+            humantime::format_rfc3339(time),
+            backup.topics.len()
+        ),
+        None => println!("Cluster {id} has no backup, so only its tiered topics can be restored."),
+    }
+    println!(
+        "The store has records of {} partitions. Records that were not uploaded are lost, and topics without tiered\n\
+         storage return empty. If the old cluster still runs, it can no longer use the store.",
+        stored.values().map(BTreeSet::len).sum::<usize>()
+    );
+    let typed = confirm.unwrap_or_else(|| ask("Type the old cluster's id to continue:"));
+    if typed != *id {
+        return Err(format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed"));
+    }
+    restore.admin.remote::<()>(&RemoteRequest::TakeOver(id.clone()))?;
+    // The old cluster may have uploaded more until now.
+    let stored = restore.list_partitions()?;
+    let topics = restore.topics(&backup, stored)?;
+    let groups = restore.offsets(&backup)?;
+    // The ACLs come last, because they may not allow this client's other steps.
+    restore.admin.remote::<()>(&RemoteRequest::RestoreAcls(id.clone()))?;
+    println!(
+        "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
+    );
+    restore.problems.iter().for_each(|problem| println!("{problem}"));
+    Ok(restore.problems.is_empty())
+}
+
+impl Restore {
+    /// Returns the indexes of the partitions that have objects, by topic id.
+    fn list_partitions(&mut self) -> Result<BTreeMap<String, BTreeSet<i32>>, String> {
+        let (mut stored, mut next) = (BTreeMap::<_, BTreeSet<_>>::new(), Some(String::new()));
+        while let Some(after) = next {
+            let listed: StoredPartitions = self.admin.remote(&RemoteRequest::ListPartitions(after))?;
+            listed.partitions.into_iter().for_each(|(id, index)| stored.entry(id).or_default().extend([index]));
+            next = listed.next;
+        }
+        Ok(stored)
+    }
+
+    /// Creates the topics, and returns their number.
+    fn topics(&mut self, backup: &Backup, mut stored: BTreeMap<String, BTreeSet<i32>>) -> Result<usize, String> {
+        let saved: BTreeMap<_, _> = backup.topics.iter().map(|topic| (&topic.id, topic)).collect();
+        let skipped: BTreeSet<_> = backup.deleted_ids.iter().chain(&backup.existing_ids).collect();
+        // A topic that is newer than the backup comes first, because it may have replaced one of the same name.
+        let newer = stored.keys().filter(|id| !saved.contains_key(id));
+        let ids: Vec<String> = newer.chain(saved.keys().copied()).filter(|id| !skipped.contains(id)).cloned().collect();
+        let work = ids.iter().map(|id| 1 + stored.get(id).map_or(0, BTreeSet::len) as u64).sum();
+        let (bar, mut restored) = (progress("Restoring topics", work, "{percent}%"), 0);
+        for id in &ids {
+            let (mut topic, mut pointers) = (saved.get(id).copied().cloned(), Vec::new());
+            for index in stored.remove(id).unwrap_or_default() {
+                let prepared: PreparedPartition =
+                    self.admin.remote(&RemoteRequest::PreparePartition(id.clone(), index))?;
+                topic = merge(topic, prepared.topic);
+                let name = topic.as_ref().map_or(id, |topic| &topic.name);
+                self.problems.extend(prepared.problem.map(|problem| format!("Partition {name}-{index}: {problem}.")));
+                pointers.push((index, prepared.pointer, prepared.leader_epoch));
+                bar.inc(1);
+            }
+            bar.inc(1);
+            let Some(mut topic) = topic else { continue };
+            pointers.retain(|_| topic.is_tiered());
+            topic.partitions =
+                pointers.iter().map(|(index, ..)| *index as usize + 1).fold(topic.partitions, usize::max);
+            let name = topic.name.clone();
+            match self.admin.remote::<()>(&RemoteRequest::RestoreTopic(topic, pointers)) {
+                Ok(()) => restored += 1,
+                Err(error) => self.problems.push(format!("Topic {name} with the id {id} was not restored: {error}")),
+            }
+        }
+        bar.finish_and_clear();
+        Ok(restored)
+    }
+
+    /// Commits the saved offsets, and returns the number of groups.
+    #[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
+    fn offsets(&mut self, backup: &Backup) -> Result<usize, String> {
+        let (bar, mut groups) = (progress("Restoring offsets", backup.offset_partitions.len() as u64, "{percent}%"), 0);
+        for partition in bar.wrap_iter(backup.offset_partitions.iter()) {
+            let saved: SavedOffsets =
+                self.admin.remote(&RemoteRequest::ReadOffsets(backup.cluster_id.clone(), *partition))?;
+            for (group, topics) in &saved {
+                let began = Instant::now();
+                while let Err(error) = self.commit(group, topics) {
+                    if began.elapsed() > COORDINATOR_TIMEOUT {
+                        return Err(format!(
+                            "Cannot restore the offsets of the group {group}: {error} Run the command again"
+                        ));
+                    }
+                    self.coordinators.clear();
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                groups += 1;
+            }
+        }
+        bar.finish_and_clear();
+        Ok(groups)
+    }
+
+    /// Commits a group's offsets, unless the group already has some in this cluster.
+    fn commit(&mut self, group: &str, topics: &BTreeMap<String, Vec<SavedOffset>>) -> Result<(), String> {
+        let find = FindCoordinatorRequest { key: group.into(), ..Default::default() };
+        let address = self.admin.send(&find, 3, |response| {
+            check_error(response.error_code, response.error_message.as_deref())
+                .map(|()| address(&response.host, response.port))
+        })?;
+        if !self.coordinators.contains_key(&address) {
+            self.coordinators
+                .insert(address.clone(), Admin::connect(std::slice::from_ref(&address), &self.credentials)?);
+        }
+        let coordinator = self.coordinators.get_mut(&address).expect("the connection has been added");
+        let fetch = OffsetFetchRequest { group_id: group.into(), topics: None, ..Default::default() };
+        if coordinator
+            .send(&fetch, 7, |response| check_error(response.error_code, None).map(|()| !response.topics.is_empty()))?
+        {
+            return Ok(());
+        }
+        let topics = topics.iter().map(|(name, offsets)| {
+            let partitions = offsets.iter().map(|saved| OffsetCommitRequestPartition {
+                partition_index: saved.partition,
+                committed_offset: saved.offset,
+                committed_metadata: Some(saved.metadata.as_str().into()),
+                ..Default::default()
+            });
+            OffsetCommitRequestTopic { name: name.as_str().into(), partitions: partitions.collect() }
+        });
+        let commit = OffsetCommitRequest { group_id: group.into(), topics: topics.collect(), ..Default::default() };
+        coordinator.send(&commit, 8, |response| {
+            response
+                .topics
+                .iter()
+                .flat_map(|topic| &topic.partitions)
+                .try_for_each(|it| check_error(it.error_code, None))
+        })
+    }
+}
+
+/// Combines the description of a topic so far with that in one more manifest. Either may be the newer one.
+fn merge(known: Option<SavedTopic>, of_manifest: Option<SavedTopic>) -> Option<SavedTopic> {
+    let (Some(known), Some(other)) = (&known, &of_manifest) else { return known.or(of_manifest) };
+    let configs = if known.is_tiered() { &known.configs } else { &other.configs }.clone();
+    Some(SavedTopic { partitions: known.partitions.max(other.partitions), configs, ..known.clone() })
+}

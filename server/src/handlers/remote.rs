@@ -1,0 +1,45 @@
+//! The handler of CorelogRemoteStorage, the API that `corelog remote` uses.
+
+use std::rc::Rc;
+
+use engine::node::remote_admin::RemoteRequest;
+use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
+use engine::protocol::{ApiError, ErrorCode};
+
+use super::cluster::authorize_cluster;
+use super::error_fields;
+use crate::broker::Broker;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::authorizer::Operation;
+use crate::security::changes;
+
+/// Handles one step of a `corelog remote` command. Status and verification need Describe on the cluster, and all other
+/// steps need Alter.
+///
+/// # Errors
+/// If the request is malformed.
+pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CorelogRemoteStorageRequest<'_> = context.decode()?;
+    let result = perform(broker, context, &request.body).await;
+    let (error_code, error_message) = error_fields(&result);
+    let body = result.as_deref().unwrap_or_default().into();
+    context.respond(&CorelogRemoteStorageResponse { error_code, error_message, body })
+}
+
+async fn perform(broker: &Broker, context: &RequestContext, body: &[u8]) -> Result<Vec<u8>, ApiError> {
+    // Alter implies Describe, so a client without any permission cannot make the broker parse its JSON.
+    authorize_cluster(broker, context, Operation::Describe)?;
+    let request: RemoteRequest = serde_json::from_slice(body).map_err(|_| {
+        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
+    })?;
+    if !request.is_description() {
+        authorize_cluster(broker, context, Operation::Alter)?;
+        changes::check_acls_are_current(context)?;
+    }
+    let change = request.change();
+    let result = broker.remote_admin.serve(request).await;
+    if let Some(change) = change {
+        changes::audit(broker, context, [(change, error_fields(&result).0)]);
+    }
+    result
+}

@@ -1,0 +1,311 @@
+//! The object store of tiered storage: a directory or an S3 bucket, through the `object_store` library.
+//!
+//! Requests run on a small tokio runtime on the helper CPUs, and wake the requesting core when they end. The library's
+//! retries are off, because the engine has its own. The runtime is never shut down, so a hung store cannot delay an exit.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use engine::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
+use engine::io::{Io, LocalFuture, uring};
+use futures_lite::StreamExt;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path as ObjectPath;
+use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ObjectStoreExt, RetryConfig};
+use tokio::runtime::{Builder, Handle};
+use tokio::task::AbortHandle;
+
+/// The threads that run requests. They mostly hash and copy.
+const WORKER_THREADS: usize = 2;
+/// Limits the threads that a hung mount can hold.
+const MAX_FILE_THREADS: usize = 64;
+
+type Client = Arc<dyn object_store::ObjectStore>;
+
+/// Where the objects are stored (`--remote-store`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Location {
+    /// A directory, which may be a network mount.
+    Directory(PathBuf),
+    /// A bucket of S3 or of a compatible server.
+    S3 {
+        /// The bucket's name.
+        bucket: String,
+        /// The directory within the bucket; may be empty.
+        prefix: String,
+    },
+}
+
+impl Location {
+    /// Parses `file:///DIR` or `s3://BUCKET/PREFIX`.
+    ///
+    /// # Errors
+    /// A message for the operator. It does not repeat `url`, which might hold credentials.
+    pub fn parse(url: &str) -> Result<Location, String> {
+        match url.split_once("://") {
+            Some(("file", dir)) if dir.starts_with('/') => Ok(Location::Directory(dir.into())),
+            Some(("s3", path)) if !path.contains(['@', '?']) && !path.starts_with('/') && !path.is_empty() => {
+                let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+                Ok(Location::S3 { bucket: bucket.into(), prefix: prefix.trim_matches('/').into() })
+            }
+            _ => Err(
+                "--remote-store must be file:///DIRECTORY or s3://BUCKET/PREFIX. Credentials go into the environment \
+                      variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+                    .into(),
+            ),
+        }
+    }
+}
+
+/// The values of the `--remote-*` flags.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RemoteConfig {
+    /// The store.
+    pub location: Location,
+    /// The URL of a server other than AWS S3.
+    pub endpoint: Option<String>,
+    /// The bucket's region.
+    pub region: Option<String>,
+    /// A PEM file with further CAs for the server's certificate.
+    pub ca: Option<PathBuf>,
+    /// Whether new objects are read back before their commit. `None` does so except on AWS S3.
+    pub verify: Option<bool>,
+}
+
+impl RemoteConfig {
+    fn s3_builder(&self, bucket: &str) -> AmazonS3Builder {
+        let mut builder = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+            .with_checksum_algorithm(Checksum::SHA256)
+            .with_disable_bulk_delete(true);
+        if let Some(endpoint) = &self.endpoint {
+            builder = builder.with_endpoint(endpoint);
+        }
+        self.region.iter().fold(builder, AmazonS3Builder::with_region)
+    }
+
+    /// Creates a client, without contacting the store. This loads the credentials again.
+    #[expect(clippy::disallowed_methods, reason = "runs at startup and on the store's own threads")]
+    fn connect(&self) -> Result<Client, String> {
+        let (bucket, prefix) = match &self.location {
+            Location::Directory(dir) => {
+                let files = LocalFileSystem::new_with_prefix(dir).map_err(|error| error.to_string())?;
+                return Ok(Arc::new(files.with_fsync(true)));
+            }
+            Location::S3 { bucket, prefix } => (bucket, prefix),
+        };
+        let builder = self.s3_builder(bucket);
+        let is_plain =
+            builder.get_config_value(&AmazonS3ConfigKey::Endpoint).is_some_and(|url| url.starts_with("http://"));
+        let mut options = object_store::ClientOptions::new().with_allow_http(is_plain).with_timeout_disabled();
+        if let Some(path) = &self.ca {
+            let unreadable =
+                |error: &dyn std::fmt::Display| format!("cannot read --remote-ca {}: {error}", path.display());
+            let pem = std::fs::read(path).map_err(|error| unreadable(&error))?;
+            let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| unreadable(&error))?;
+            options = certificates.into_iter().fold(options, object_store::ClientOptions::with_root_certificate);
+        }
+        let bucket = builder.with_client_options(options).build().map_err(|error| error.to_string())?;
+        Ok(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
+    }
+}
+
+#[derive(Debug)]
+struct Backend {
+    config: RemoteConfig,
+    /// `None` until the first request, and after the store has rejected the credentials.
+    client: Mutex<Option<Client>>,
+}
+
+/// The configured store.
+#[derive(Debug)]
+pub struct RemoteStore {
+    backend: Arc<Backend>,
+    runtime: Handle,
+    needs_read_back: bool,
+}
+
+impl RemoteStore {
+    /// Starts the store's threads. A store that is unreachable does not prevent that.
+    ///
+    /// # Errors
+    /// A message for the operator if the flags are invalid or the threads cannot be started.
+    pub fn start(config: &RemoteConfig) -> Result<Arc<dyn ObjectStore>, String> {
+        let (client, is_aws) = match &config.location {
+            Location::Directory(_) => (None, false),
+            Location::S3 { bucket, .. } => {
+                let client = config.connect().map_err(|reason| format!("Cannot use --remote-store: {reason}."))?;
+                (Some(client), config.s3_builder(bucket).get_config_value(&AmazonS3ConfigKey::Endpoint).is_none())
+            }
+        };
+        let (sender, receiver) = std::sync::mpsc::channel();
+        // The runtime's threads inherit this thread's CPUs, priority and signal mask.
+        let run = move || {
+            let mut builder = Builder::new_multi_thread();
+            builder
+                .worker_threads(WORKER_THREADS)
+                .max_blocking_threads(MAX_FILE_THREADS)
+                .thread_name("remote")
+                .enable_all();
+            match builder.build() {
+                Ok(runtime) => {
+                    drop(sender.send(Ok(runtime.handle().clone())));
+                    runtime.block_on(std::future::pending())
+                }
+                Err(error) => drop(sender.send(Err(error))),
+            }
+        };
+        let runtime = uring::spawn_background_thread("remote", run)
+            .and_then(|()| receiver.recv().map_err(std::io::Error::other)?);
+        Ok(Arc::new(RemoteStore {
+            backend: Arc::new(Backend { config: config.clone(), client: Mutex::new(client) }),
+            runtime: runtime.map_err(|error| format!("Cannot start the threads of the remote store: {error}."))?,
+            needs_read_back: config.verify.unwrap_or(!is_aws),
+        }))
+    }
+}
+
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+fn unavailable(error: impl std::fmt::Display) -> StoreError {
+    StoreError::new(StoreErrorKind::Unavailable, error.to_string())
+}
+
+impl ObjectStore for RemoteStore {
+    fn run(&self, _: &Io, request: StoreRequest) -> LocalFuture<'static, Result<StoreResponse, StoreError>> {
+        let task = self.runtime.spawn(self.backend.clone().serve(request));
+        let abort = AbortOnDrop(task.abort_handle());
+        Box::pin(async move {
+            let _abort = abort;
+            task.await.map_err(unavailable)?
+        })
+    }
+
+    fn needs_read_back(&self) -> bool {
+        self.needs_read_back
+    }
+}
+
+impl Backend {
+    fn cached_client(&self) -> std::sync::MutexGuard<'_, Option<Client>> {
+        self.client.lock().expect("the store client's lock is not poisoned")
+    }
+
+    async fn serve(self: Arc<Self>, request: StoreRequest) -> Result<StoreResponse, StoreError> {
+        let mut response = StoreResponse::default();
+        if let (Location::Directory(root), false) = (&self.config.location, matches!(request, StoreRequest::Get { .. }))
+        {
+            let (root, request) = (root.clone(), request.clone());
+            let served = tokio::task::spawn_blocking(move || serve_directory(&root, &request));
+            if let Some(names) = served.await.map_err(unavailable)?.map_err(unavailable)? {
+                return Ok(StoreResponse { names, ..response });
+            }
+        }
+        let cached = self.cached_client().clone();
+        let client = match cached {
+            Some(client) => client,
+            None => {
+                let backend = self.clone();
+                let client = tokio::task::spawn_blocking(move || backend.config.connect());
+                let client = client.await.map_err(unavailable)?.map_err(unavailable)?;
+                self.cached_client().insert(client).clone()
+            }
+        };
+        let is_get = matches!(request, StoreRequest::Get { .. });
+        let result = match request {
+            StoreRequest::Put { name, bytes } => client.put(&name.into(), bytes.into()).await.map(drop),
+            StoreRequest::Get { name, range } => {
+                client.get_range(&name.into(), range).await.map(|bytes| response.bytes = bytes)
+            }
+            StoreRequest::List { directory, after } => {
+                let directory = ObjectPath::from(directory);
+                let listed = match after.is_empty() {
+                    true => client.list(Some(&directory)),
+                    false => client.list_with_offset(Some(&directory), &after.into()),
+                };
+                let names = listed.take(MAX_LISTED_NAMES).map(|object| object.map(|object| object.location.into()));
+                names.try_collect().await.map(|names| response.names = names)
+            }
+            StoreRequest::Delete { name } => match client.delete(&name.into()).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted,
+            },
+        };
+        result.map(|()| response).map_err(|error| match error {
+            // For other requests, it is the bucket that is missing.
+            object_store::Error::NotFound { .. } if is_get => {
+                StoreError::new(StoreErrorKind::NotFound, error.to_string())
+            }
+            object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {
+                self.cached_client().take();
+                // The server's response can quote the access key.
+                StoreError::new(StoreErrorKind::Denied, "the store denies access with these credentials")
+            }
+            error => unavailable(error),
+        })
+    }
+}
+
+/// Checks that the directory `root` exists, because the library would create it. Also serves listings and deletions: the
+/// library hides the temporary file of an interrupted PUT from both. Returns `None` for other requests.
+#[expect(clippy::disallowed_methods, reason = "runs on the store's own threads")]
+fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Option<Vec<String>>> {
+    let ignore_missing =
+        |error: std::io::Error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) };
+    root.metadata().map_err(|error| std::io::Error::other(format!("cannot open {}: {error}", root.display())))?;
+    let mut names = Vec::new();
+    match request {
+        StoreRequest::List { directory, after } => {
+            // A directory's name ends in `/`, which gives it the position of its files in the order.
+            let mut pending = BTreeSet::from([format!("{directory}/")]);
+            while let Some(name) = pending.pop_first().filter(|_| names.len() < MAX_LISTED_NAMES) {
+                if !name.ends_with('/') {
+                    names.push(name);
+                    continue;
+                }
+                let entries =
+                    root.join(&name).read_dir().map(Some).or_else(|error| ignore_missing(error).map(|()| None))?;
+                for entry in entries.into_iter().flatten() {
+                    let entry = entry?;
+                    let suffix = if entry.file_type()?.is_dir() { "/" } else { "" };
+                    let child = format!("{name}{}{suffix}", entry.file_name().to_string_lossy());
+                    if child > *after || child.ends_with('/') && after.starts_with(&child) {
+                        pending.insert(child);
+                    }
+                }
+            }
+        }
+        StoreRequest::Delete { name } => {
+            std::fs::remove_file(root.join(name)).or_else(ignore_missing)?;
+            // Removing a directory fails unless it is empty.
+            let parents = Path::new(name).ancestors().skip(1).take(2).filter(|parent| parent.components().count() > 1);
+            let _ = parents.into_iter().try_for_each(|parent| std::fs::remove_dir(root.join(parent)));
+        }
+        StoreRequest::Put { .. } | StoreRequest::Get { .. } => return Ok(None),
+    }
+    Ok(Some(names))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_is_parsed_without_repeating_credentials() {
+        assert_eq!(Location::parse("file:///mnt/a"), Ok(Location::Directory("/mnt/a".into())));
+        assert_eq!(Location::parse("s3://b/p/q/"), Ok(Location::S3 { bucket: "b".into(), prefix: "p/q".into() }));
+        for url in ["/mnt/a", "file://a", "s3://", "s3://key:hunter2@b/p", "gs://b"] {
+            assert!(!Location::parse(url).expect_err(url).contains("hunter2"));
+        }
+    }
+}

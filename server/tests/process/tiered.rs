@@ -1,0 +1,278 @@
+//! Tests tiered storage with a directory as the store, and the procedures of server/docs/tiered-storage.md.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
+use engine::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+use serde_json::Value;
+
+use crate::broker::await_some;
+use crate::client::{Client, TOPIC};
+use crate::cluster::Cluster;
+
+const GROUP: &str = "readers";
+/// Three records fill a segment.
+const RECORD_BYTES: usize = 300_000;
+
+struct Tiered {
+    cluster: Cluster,
+    nodes: u8,
+    store: PathBuf,
+}
+
+fn value(number: usize) -> Vec<u8> {
+    format!("{number:010}").repeat(RECORD_BYTES / 10).into_bytes()
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+impl Tiered {
+    /// Starts a single node or a cluster of three, with a tiered topic that keeps no uploaded segment on disk.
+    fn new(name: u8, nodes: u8) -> Tiered {
+        let cluster = Cluster::new(name, if nodes == 1 { &[] } else { &[0, 1, 2] });
+        let mut tiered = Tiered { store: cluster.folders[3].path("store"), cluster, nodes };
+        fs::create_dir(&tiered.store).expect("the folder is writable");
+        tiered.start();
+        let configs = [("remote.storage.enable", "true"), ("segment.bytes", "1048576"), ("local.retention.bytes", "1")];
+        let configs =
+            configs.map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) });
+        let topic = CreatableTopic {
+            name: TOPIC.into(),
+            num_partitions: 1,
+            replication_factor: nodes.into(),
+            configs: configs.into(),
+            ..Default::default()
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
+        // A new cluster finalizes its version shortly after it has formed.
+        await_some("the topic", || {
+            tiered.cluster.client(0).request(&request, 7, |it| it.topics[0].error_code).ok().filter(|it| *it == 0)
+        });
+        tiered
+    }
+
+    fn start(&mut self) {
+        let url = format!("file://{}", self.store.display());
+        let intervals = [
+            "remote.log.manager.task.interval.ms=100",
+            "log.retention.check.interval.ms=100",
+            "remote.backup.interval.ms=100",
+        ];
+        let flags: Vec<&str> =
+            ["--remote-store", &url].into_iter().chain(intervals.into_iter().flat_map(|it| ["--set", it])).collect();
+        (0..self.nodes).for_each(|number| self.cluster.start(number, &flags));
+        (0..self.nodes).for_each(|number| self.cluster.await_ready(number));
+    }
+
+    /// Runs `corelog remote`, and returns its exit status and output.
+    fn remote(&self, words: &[&str]) -> (i32, String) {
+        let address = self.cluster.client_address(0).to_string();
+        let output = self.cluster.output(&[&["remote"], words, &["-b", &address]].concat());
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("valid UTF-8");
+        (output.status.code().expect("no signal"), text)
+    }
+
+    fn await_partition(&self, description: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let status = || serde_json::from_str::<Value>(&self.remote(&["status", "--json"]).1).ok();
+        await_some(description, || status()?["partitions"].get(0).cloned().filter(&holds))
+    }
+
+    fn leader(&self) -> Client {
+        self.cluster.client(self.await_partition("a leader", |_| true)["leader"].as_u64().expect("a node id") as u8)
+    }
+
+    fn produce(&self, numbers: std::ops::Range<usize>) {
+        for number in numbers {
+            let offset =
+                await_some("an acknowledgement", || self.leader().produce(&value(number)).ok().filter(|it| it.0 == 0))
+                    .1;
+            assert_eq!(offset, number as i64);
+        }
+    }
+
+    fn await_eviction(&self, end: usize) {
+        self.await_partition("the eviction", |it| it["remote_end_offset"] == end && it["local_start_offset"] == end);
+    }
+
+    fn assert_records(&self, count: usize) {
+        let values = await_some("all records", || self.leader().consume().ok().filter(|values| values.len() >= count));
+        assert!(values.len() == count && values.iter().enumerate().all(|(number, it)| *it == value(number)));
+    }
+
+    fn coordinator(&self) -> Client {
+        let find = FindCoordinatorRequest { key: GROUP.into(), ..Default::default() };
+        let found = || {
+            self.cluster
+                .client(0)
+                .request(&find, 3, |it| u8::try_from(it.node_id).ok().filter(|_| it.error_code == 0))
+                .ok()?
+        };
+        self.cluster.client(await_some("a coordinator", found))
+    }
+
+    fn commit(&self, committed_offset: i64) {
+        let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions }];
+        let request = OffsetCommitRequest { group_id: GROUP.into(), topics, ..Default::default() };
+        await_some("the commit", || {
+            self.coordinator()
+                .request(&request, 8, |it| it.topics[0].partitions[0].error_code)
+                .ok()
+                .filter(|it| *it == 0)
+        });
+    }
+
+    fn committed(&self) -> i64 {
+        let request = OffsetFetchRequest { group_id: GROUP.into(), topics: None, ..Default::default() };
+        await_some("the offset", || {
+            self.coordinator()
+                .request(&request, 7, |it| Some(it.topics.first()?.partitions[0].committed_offset))
+                .ok()?
+        })
+    }
+
+    fn producer_id(&self) -> i64 {
+        let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+        await_some("a producer id", || {
+            self.cluster.client(0).request(&request, 4, |it| it.producer_id).ok().filter(|id| *id >= 0)
+        })
+    }
+
+    fn await_backup(&self, text: &str) {
+        // A file has a suffix with `#` until it is complete.
+        let is_complete = |path: &PathBuf| path.file_name().is_some_and(|name| !name.to_string_lossy().contains('#'));
+        let has_text = |path: &PathBuf| is_complete(path) && fs::read_to_string(path).is_ok_and(|it| it.contains(text));
+        await_some(text, || files(&self.store.join("backup")).into_iter().find(has_text));
+    }
+
+    fn objects(&self, part_of_name: &str) -> Vec<PathBuf> {
+        let mut all = files(&self.store);
+        all.retain(|path| {
+            path.strip_prefix(&self.store).is_ok_and(|name| name.to_string_lossy().contains(part_of_name))
+        });
+        all.sort();
+        all
+    }
+}
+
+fn restore_after_losing_every_disk(name: u8, nodes: u8) {
+    let mut tiered = Tiered::new(name, nodes);
+    tiered.produce(0..10);
+    tiered.await_eviction(9);
+    tiered.assert_records(10);
+    tiered.commit(10);
+    tiered.await_backup(r#""offset":10"#);
+    tiered.await_backup(&format!(r#""name":"{TOPIC}""#));
+    let old_id = fs::read_to_string(&tiered.objects("owner/")[0]).expect("a marker holds the cluster id");
+    (0..nodes).for_each(|number| tiered.cluster.lose_disk(number));
+    tiered.start();
+    let early_producer = tiered.producer_id();
+    let (status, output) = tiered.remote(&["status"]);
+    assert!(status == 3 && output.contains("belongs to another cluster"), "{output}");
+    let (status, output) = tiered.remote(&["restore", "--confirm", "other"]);
+    assert!(status == 1 && output.contains("nothing was changed"), "{output}");
+    let (status, output) = tiered.remote(&["restore", "--confirm", &old_id]);
+    assert!(status == 0 && output.contains("Restored 1 topics and the offsets of 1 groups"), "{output}");
+    tiered.assert_records(9);
+    assert_eq!(tiered.committed(), 9, "the saved offset is lowered to the end of the restored log");
+    assert!(tiered.producer_id() > early_producer + i64::from(i32::MAX));
+    tiered.produce(9..16);
+    tiered.await_eviction(15);
+    tiered.commit(12);
+    assert_eq!(tiered.remote(&["restore", "--confirm", &old_id]).0, 0, "a restore can be repeated");
+    assert_eq!(tiered.committed(), 12);
+    (0..nodes).for_each(|number| tiered.cluster.kill(number));
+    tiered.start();
+    tiered.assert_records(16);
+    assert_eq!(tiered.remote(&["verify"]).0, 0);
+}
+
+#[test]
+fn a_single_node_is_restored_from_its_store() {
+    restore_after_losing_every_disk(61, 1);
+}
+
+#[test]
+fn a_cluster_is_restored_from_its_store() {
+    restore_after_losing_every_disk(62, 3);
+}
+
+#[test]
+fn verify_names_corrupt_and_missing_objects_and_claim_rewrites_the_marker() {
+    let tiered = Tiered::new(63, 1);
+    tiered.produce(0..10);
+    tiered.await_eviction(9);
+    let parts = tiered.objects(".log.");
+    let mut bytes = fs::read(&parts[0]).expect("the object exists");
+    bytes[1000] ^= 1;
+    fs::write(&parts[0], bytes).expect("the object is writable");
+    fs::remove_file(&parts[parts.len() - 1]).expect("the object exists");
+    let (status, output) = tiered.remote(&["verify", TOPIC]);
+    assert!(
+        status == 3 && output.contains("offsets 0 to") && output.contains("to 8: ") && !output.contains("offsets 3 to"),
+        "{output}"
+    );
+    fs::remove_dir_all(tiered.store.join("owner")).expect("the directory exists");
+    let (status, output) = tiered.remote(&["status"]);
+    assert!(status == 3 && output.contains("does not have this cluster's marker"), "{output}");
+    assert_eq!(tiered.remote(&["claim"]).0, 0);
+    assert_eq!(tiered.remote(&["status"]).0, 0);
+}
+
+/// Every node returns with an older copy of its disk, so the store has commits that the metadata does not know.
+fn adopt_after_a_rollback(name: u8, nodes: u8) {
+    let mut tiered = Tiered::new(name, nodes);
+    let copy = |tiered: &Tiered, number: u8| tiered.cluster.folders[number as usize].path("copy");
+    tiered.produce(0..4);
+    tiered.await_eviction(3);
+    (0..nodes).for_each(|number| tiered.cluster.kill(number));
+    for number in 0..nodes {
+        let status = Command::new("cp")
+            .arg("-a")
+            .arg(tiered.cluster.folders[number as usize].data())
+            .arg(copy(&tiered, number))
+            .status();
+        assert!(status.is_ok_and(|status| status.success()));
+    }
+    tiered.start();
+    for end in [6, 9, 12] {
+        tiered.produce(end - 2..end + 1);
+        tiered.await_eviction(end);
+    }
+    (0..nodes).for_each(|number| tiered.cluster.lose_disk(number));
+    for number in 0..nodes {
+        fs::rename(copy(&tiered, number), tiered.cluster.folders[number as usize].data()).expect("the copy exists");
+    }
+    tiered.start();
+    let objects = tiered.objects(".log.");
+    tiered.produce(4..8);
+    tiered.await_partition("the freeze", |it| it["is_frozen"] == true);
+    assert_eq!(tiered.objects(".log."), objects);
+    let (status, output) = tiered.remote(&["adopt", "--all"]);
+    assert!(status == 1 && output.contains("offsets 0 to 11") && output.contains("DISCARDED"), "{output}");
+    let (status, output) = tiered.remote(&["adopt", "--all", "--yes"]);
+    assert_eq!(status, 0, "{output}");
+    tiered.produce(12..16);
+    tiered.await_eviction(15);
+    tiered.assert_records(16);
+}
+
+#[test]
+fn a_single_node_freezes_and_adopts_after_a_rollback() {
+    adopt_after_a_rollback(64, 1);
+}
+
+#[test]
+fn a_cluster_freezes_and_adopts_after_a_rollback() {
+    adopt_after_a_rollback(65, 3);
+}

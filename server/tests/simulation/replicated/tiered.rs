@@ -1,0 +1,76 @@
+//! Tiered storage in a cluster: the usual workloads with a faulty store, and scenarios for single rules.
+//!
+//! Every uploaded segment is evicted at once, so consumers and the final checks read nearly all records from the store.
+
+use std::rc::Rc;
+
+use engine::io::sim::store::{SimStore, StoreMode};
+use engine::io::store::StoreErrorKind;
+
+use super::load::Clients;
+use super::ms;
+use crate::cluster::Cluster;
+use crate::rng::TestRng;
+use crate::seed::Outcome;
+
+/// The store of a cluster, and the source of its faults.
+pub(super) struct Tiering {
+    store: SimStore,
+    rng: TestRng,
+}
+
+/// Runs one seed with store faults. Odd seeds have transactions and groups.
+pub(crate) fn run_seed(seed: u64) -> Outcome {
+    super::run_seed(seed, 3, seed % 2 == 1, Some(Tiering::new(seed)))
+}
+
+pub(super) fn bytes_read(cluster: &Cluster) -> u64 {
+    cluster.brokers().iter().flat_map(|broker| broker.stats()).map(|core| core.remote.get.bytes.get()).sum()
+}
+
+impl Tiering {
+    fn new(seed: u64) -> Tiering {
+        Tiering { store: SimStore::default(), rng: TestRng::new(seed, 48) }
+    }
+
+    /// Gives the store to the brokers' later runs, and makes `clients` create tiered topics.
+    pub(super) fn attach(&self, cluster: &Cluster, clients: &Rc<Clients>) {
+        clients.is_tiered.set(true);
+        for broker in cluster.brokers() {
+            broker.remote_store.replace(Some(self.store.clone()));
+            broker.set_setting("remote.log.storage.system.enable", Some("true"));
+            broker.set_setting("remote.log.manager.task.interval.ms", Some("200"));
+        }
+    }
+
+    pub(super) fn inject_fault(&mut self, cluster: &Cluster) {
+        // A mount that is missing at first use cannot be told from a new store.
+        let is_in_use =
+            self.store.with_objects(cluster.world.now(), |all| all.keys().any(|it| it.starts_with("topics/")));
+        self.store.set_mode(match self.rng.below(16) {
+            0 => StoreMode::Hung,
+            1 if is_in_use => StoreMode::Unmounted,
+            2 => StoreMode::Failing(*self.rng.pick(&[StoreErrorKind::Denied, StoreErrorKind::Unavailable])),
+            3..9 => StoreMode::Flaky(*self.rng.pick(&[5, 30])),
+            _ => StoreMode::Healthy,
+        });
+    }
+
+    pub(super) fn heal(&self) {
+        self.store.set_mode(StoreMode::Healthy);
+    }
+
+    /// Waits until no segment waits for its upload, and no partition is stalled.
+    pub(super) fn wait_for_uploads(&self, cluster: &Cluster) {
+        let backlog = || -> (i64, i64) {
+            let cores = cluster.brokers().iter().flat_map(|broker| broker.stats());
+            cores
+                .fold((0, 0), |sum, it| (sum.0 + it.remote.lag_bytes.get(), sum.1 + it.remote.stalled_partitions.get()))
+        };
+        let has_caught_up = (0..120).any(|_| {
+            cluster.world.run_for(ms(1_000));
+            backlog() == (0, 0)
+        });
+        assert!(has_caught_up, "uploads did not catch up after faults stopped: {:?} bytes and partitions", backlog());
+    }
+}

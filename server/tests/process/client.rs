@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_topics::CreatableTopic;
 use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
 use engine::protocol::messages::produce::{PartitionProduceData, TopicProduceData};
@@ -133,10 +134,14 @@ impl Client {
             let before = values.len();
             self.request(&request, FETCH, |response: FetchResponse<'_>| {
                 let partition = &response.responses[0].partitions[0];
+                if partition.error_code == ErrorCode::OffsetNotAvailable.code() {
+                    return Err(io::Error::other("the new leader does not know the high watermark yet"));
+                }
                 assert_eq!((response.error_code, partition.error_code), (0, 0));
                 let records = partition.records.as_ref().expect("records");
                 read_values(&records.slices().flatten().copied().collect::<Vec<u8>>(), &mut values);
-            })?;
+                Ok(())
+            })??;
             if values.len() == before {
                 return Ok(values);
             }

@@ -63,13 +63,14 @@ impl Tiered {
 
     fn start(&mut self) {
         let url = format!("file://{}", self.store.display());
-        let intervals = [
+        let settings = [
+            "auto.leader.rebalance.enable=false",
             "remote.log.manager.task.interval.ms=100",
             "log.retention.check.interval.ms=100",
             "remote.backup.interval.ms=100",
         ];
         let flags: Vec<&str> =
-            ["--remote-store", &url].into_iter().chain(intervals.into_iter().flat_map(|it| ["--set", it])).collect();
+            ["--remote-store", &url].into_iter().chain(settings.into_iter().flat_map(|it| ["--set", it])).collect();
         (0..self.nodes).for_each(|number| self.cluster.start(number, &flags));
         (0..self.nodes).for_each(|number| self.cluster.await_ready(number));
     }

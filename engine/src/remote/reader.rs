@@ -46,6 +46,8 @@ const MAX_LOADS: usize = 4_096;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long the loads of an offset must have failed before its readers get an error (TS22).
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A series of failures is forgotten if no read has started another load for this long.
+const MAX_RETRY_GAP: Duration = Duration::from_secs(10);
 
 /// A partition, the generation of its pointer, and an offset.
 type Key = (PartitionId, u32, i64);
@@ -87,11 +89,11 @@ enum Progress {
     Finished,
 }
 
-/// The loads of one offset that have not succeeded yet.
-struct Attempts {
+/// An unbroken series of failed loads of one offset.
+struct Failures {
     began: Instant,
-    last_read: Instant,
-    error: Option<StoreError>,
+    ended: Instant,
+    error: StoreError,
 }
 
 pub(crate) struct RemoteReader {
@@ -104,7 +106,7 @@ pub(crate) struct RemoteReader {
     /// The offsets for which a load is running, and those from which a task is starting read-ahead. The value is
     /// true if the last read of the offset has missed.
     loads: RefCell<BTreeMap<Key, bool>>,
-    attempts: RefCell<BTreeMap<Key, Attempts>>,
+    failures: RefCell<BTreeMap<Key, Failures>>,
     /// Orders the loads that wait for memory, which `waiting` counts.
     queue: FifoLock,
     waiting: Cell<usize>,
@@ -126,7 +128,7 @@ impl RemoteReader {
             pool: MemoryPool::new(budget, CACHE_SHARES),
             blocks: RefCell::default(),
             loads: RefCell::default(),
-            attempts: RefCell::default(),
+            failures: RefCell::default(),
             queue: FifoLock::default(),
             waiting: Cell::new(0),
             changed: Notify::default(),
@@ -153,7 +155,7 @@ impl RemoteReader {
         });
         self.loads.borrow_mut().entry(key).and_modify(|is_missed| *is_missed = !matches!(read, Some(Some(_))));
         if let Some(Some((chunks, aborted, is_sequential))) = read {
-            self.attempts.borrow_mut().remove(&key);
+            self.failures.borrow_mut().remove(&key);
             self.changed.notify();
             if is_sequential && self.waiting.get() == 0 && self.begin_load(key) {
                 self.client.io().spawn(Class::CatchUp, self.clone().read_ahead(key, *pointer));
@@ -163,11 +165,9 @@ impl RemoteReader {
         if read.is_none() && self.begin_load(key) {
             self.client.io().spawn(Class::CatchUp, self.clone().load(key, *pointer));
         }
-        let mut attempts = self.attempts.borrow_mut();
-        let Some(attempts) = attempts.get_mut(&key) else { return RemoteRead::Loading };
-        attempts.last_read = now;
-        let error = attempts.error.clone().filter(|_| now.since(attempts.began) >= FAILURE_TIMEOUT);
-        error.map_or(RemoteRead::Loading, RemoteRead::Failed)
+        let failures = self.failures.borrow();
+        let lasting = failures.get(&key).filter(|it| it.ended.since(it.began) >= FAILURE_TIMEOUT);
+        lasting.map_or(RemoteRead::Loading, |it| RemoteRead::Failed(it.error.clone()))
     }
 
     /// Waits until reading one of `offsets` again is worthwhile. Each is a partition, its generation and an offset.
@@ -185,7 +185,9 @@ impl RemoteReader {
         self.blocks
             .borrow_mut()
             .retain(|_, it| it.progress == Progress::Loading || now.since(it.last_use) < BLOCK_LIFETIME);
-        self.attempts.borrow_mut().retain(|_, it| now.since(it.last_read) < 2 * FAILURE_TIMEOUT);
+        let is_retried =
+            |key: &Key, it: &Failures| self.loads.borrow().contains_key(key) || now.since(it.ended) < MAX_RETRY_GAP;
+        self.failures.borrow_mut().retain(|key, it| is_retried(key, it));
     }
 
     /// Returns the first record in `offsets` that has a timestamp of at least `target` (TS21).
@@ -256,16 +258,25 @@ impl RemoteReader {
             {
                 error = wrong_store;
             }
-            let attempts = Attempts { began, last_read: io.now(), error: None };
-            {
-                let mut all = self.attempts.borrow_mut();
-                if all.len() < MAX_LOADS || all.contains_key(&key) {
-                    all.entry(key).or_insert(attempts).error = Some(error);
-                }
-            }
+            self.record_failure(key, began, error);
             io.sleep(RETRY_DELAY).await;
+        } else {
+            self.failures.borrow_mut().remove(&key);
         }
         self.end_load(key);
+    }
+
+    /// Records the failure of a load that started at `began`. One damaged response at the end of an outage must not
+    /// count as a lost object, so the series starts again when the kind of failure changes.
+    fn record_failure(&self, key: Key, began: Instant, error: StoreError) {
+        let mut all = self.failures.borrow_mut();
+        let series = all.remove(&key).filter(|it| it.error.kind.is_object_lost() == error.kind.is_object_lost());
+        if all.len() < MAX_LOADS {
+            all.insert(
+                key,
+                Failures { began: series.map_or(began, |it| it.began), ended: self.client.io().now(), error },
+            );
+        }
     }
 
     /// Starts loading the blocks after the one with the offset of `key`. A failure is left to the read that needs them.

@@ -239,6 +239,12 @@ mod cluster_seeds {
         check_workload(TIERED, 8);
     }
 
+    /// Regression test: a read kept returning the error of an outage although its load had succeeded since.
+    #[test]
+    fn remote_read_failure_is_forgotten_after_a_successful_load() {
+        assert_eq!(run_seeds(TIERED, 331..332, 1).failures(), Vec::<String>::new());
+    }
+
     #[test]
     fn cluster_stays_consistent_over_sasl() {
         let run_seed = |seed| guarded::run_seed(MOVING_COORDINATORS.run_seed, seed);

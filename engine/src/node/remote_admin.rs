@@ -6,6 +6,7 @@
 mod backups;
 mod restore;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
@@ -82,7 +83,7 @@ pub struct BrokerStatus {
     pub store_error: Option<String>,
     /// The tiered partitions that the broker leads.
     pub partitions: Vec<TierStatus>,
-    /// The tiered partitions of the cluster that have no leader, as topic name and index.
+    /// The tiered partitions of the cluster that have no leader, or that this broker cannot lead yet, as topic name and index.
     pub leaderless: Vec<(String, i32)>,
 }
 
@@ -232,9 +233,14 @@ impl RemoteAdmin {
             };
             partitions.extend(own);
         }
-        let mut leaderless = Vec::new();
+        let (mut leaderless, own) = (Vec::new(), self.core.config().node_id);
+        let led: BTreeSet<_> = partitions.iter().map(|it: &TierStatus| (it.topic.as_str(), it.partition)).collect();
         for topic in image.topics.values().filter(|topic| is_tiered(&topic.configs)) {
-            let indexes = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader < 0);
+            // An elected replica does not lead until its log continues the remote tier.
+            let is_waiting = |index| !led.contains(&(topic.name.as_str(), index));
+            let indexes = (0..).zip(&topic.partitions);
+            let indexes =
+                indexes.filter(|(index, state)| state.leader < 0 || state.leader == own && is_waiting(*index));
             leaderless.extend(indexes.map(|(index, _)| (topic.name.clone(), index)));
         }
         let store_error = self.check_owner().await.err().map(|error| error.to_string());

@@ -2,7 +2,7 @@
 
 mod restore;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Write};
 use std::process::ExitCode;
 
@@ -142,10 +142,8 @@ struct Survey {
 impl Survey {
     fn collect(bootstrap: &ConnectArgs) -> Result<Survey, String> {
         let (mut survey, credentials, mut admin) = (Survey::default(), bootstrap.credentials()?, bootstrap.connect()?);
-        let leaderless = admin.remote::<BrokerStatus>(&RemoteRequest::Status)?.leaderless;
-        survey
-            .problems
-            .extend(leaderless.iter().map(|(topic, index)| format!("Partition {topic}-{index} has no leader.")));
+        // This also turns a missing permission into an error.
+        let mut leaderless = BTreeSet::from_iter(admin.remote::<BrokerStatus>(&RemoteRequest::Status)?.leaderless);
         for (leader, address) in admin.brokers()? {
             let connected = Admin::connect(&[address], &credentials);
             match connected.and_then(|mut admin| Ok((admin.remote::<BrokerStatus>(&RemoteRequest::Status)?, admin))) {
@@ -154,11 +152,15 @@ impl Survey {
                         status.store_error.map(|error| format!("Broker {leader} cannot use the store: {error}.")),
                     );
                     survey.partitions.extend(status.partitions.into_iter().map(|tier| Partition { leader, tier }));
+                    leaderless.extend(status.leaderless);
                     survey.brokers.insert(leader, admin);
                 }
                 Err(error) => survey.problems.push(format!("Broker {leader} does not respond: {error}")),
             }
         }
+        survey
+            .problems
+            .extend(leaderless.iter().map(|(topic, index)| format!("Partition {topic}-{index} has no leader.")));
         survey.partitions.sort_by(|a, b| (&a.tier.topic, a.tier.partition).cmp(&(&b.tier.topic, b.tier.partition)));
         Ok(survey)
     }

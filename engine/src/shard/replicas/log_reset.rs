@@ -165,7 +165,9 @@ impl Shard {
             if let Err(error) = self.reset_log(&log, LogReset::FromStore, true).await {
                 tracing::error!(partition = %log.borrow().name, "the partition is offline until its remote tier can be read: {error}");
             }
-            self.context.io.sleep(RETRY_DELAY).await;
+            if log.borrow().remote_conflict(NO_EPOCH).is_some() {
+                self.context.io.sleep(RETRY_DELAY).await;
+            }
         }
         let image = self.context.image();
         if let Some((partition, topic)) =

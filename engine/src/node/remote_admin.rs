@@ -289,7 +289,7 @@ impl RemoteAdmin {
         if candidate.is_none() {
             let names: Vec<_> = listing.manifests().map(|(_, name)| name).collect();
             return Err(invalid(format!(
-                "The manifest is missing or unreadable. Name another with --manifest, or give up the remote records \
+                "The manifest is missing or unreadable. Name another with --manifest, or delete the remote records \
                  with --empty. The store has {names:?}."
             )));
         }

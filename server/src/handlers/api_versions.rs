@@ -18,8 +18,8 @@ use crate::request::{ConnectionError, RequestContext, Response};
 /// (KAFKA-17011).
 const LEVEL_ZERO_VERSION: i16 = 4;
 
-/// The client software name of Corelog's own tools. Only they are told about `corelog.version`, so that Kafka's tools see
-/// exactly Kafka's features.
+/// The client software name of Corelog's own tools. A response lists `corelog.version` only for this name, so that
+/// Kafka's tools see exactly Kafka's features.
 pub const CORELOG_SOFTWARE_NAME: &str = "corelog";
 
 /// Handles ApiVersions: lists the supported APIs and features. For an unsupported request version, skips the body and

@@ -1,4 +1,4 @@
-//! Detects disks that have stopped completing writes, so that a broker gives up all affected replicas at once.
+//! Detects disks that have stopped completing writes, so that a broker leaves all affected ISRs at once.
 //!
 //! Each shard checks its own operations on each disk at a fixed interval. The disk is *stalled* for a shard if
 //! operations have been in flight for the whole timeout and none has ended. A disk that is only slow keeps ending

@@ -22,11 +22,13 @@ impl Version {
     pub const V2: Version = Version(2);
     /// Adds tiered storage.
     pub const V3: Version = Version(3);
+    /// Adds the features of Kafka 4.4, and replicates the time at which the leader received each record.
+    pub const V4: Version = Version(4);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V3;
+    pub const LATEST: Version = Version::V4;
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {

@@ -80,7 +80,7 @@ create() {
   [ "$(grep -c . "$WORK/created")" = "${2:-1}" ]
 }
 offsets() { kafka $T.GetOffsetShell --bootstrap-server "$BOOTSTRAP" "$@"; }
-configs() { kafka kafka.admin.ConfigCommand --bootstrap-server "$BOOTSTRAP" "$@"; }
+configs() { kafka $T.ConfigCommand --bootstrap-server "$BOOTSTRAP" "$@"; }
 # By default the console producer times out after 1.5 s and drops a record after three retries. Raise both limits so
 # that a slow machine passes. Dropped records are only logged, so check the log.
 console_producer() {
@@ -88,7 +88,7 @@ console_producer() {
   cat "$WORK/producer.err"; deny ' ERROR ' "$WORK/producer.err"
 }
 # The console consumer exits only after its pending fetch completes, so keep the fetch wait short.
-console_consumer() { kafka $T.consumer.ConsoleConsumer --bootstrap-server "$BOOTSTRAP" --timeout-ms 60000 --consumer-property fetch.max.wait.ms=20 "$@"; }
+console_consumer() { kafka $T.consumer.ConsoleConsumer --bootstrap-server "$BOOTSTRAP" --timeout-ms 60000 --command-property fetch.max.wait.ms=20 "$@"; }
 kc() { timeout "${TOOL_LIMIT:-300}" kcat -b "$BOOTSTRAP" "$@"; }
 
 # --- starting and stopping the broker ---

@@ -4,13 +4,13 @@
 # The topics use compaction, retention by size or time, or both. After cleanup and a restart, Kafka's consumer must read
 # the same records at the same offsets from both. DumpLogSegments must accept Corelog's segments.
 #   BIN         broker binary (the release build, built if missing)
-#   KAFKA_LIBS  directory of Kafka 4.1 jars (downloaded once with Maven)
+#   KAFKA_LIBS  directory of Kafka 4.4 jars (downloaded once with Maven)
 #   KEEP        if set, keep the work directory
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 die() { echo "log-cleanup: $*" >&2; exit 1; }
 command -v javac >/dev/null || die "a JDK is needed (Debian: default-jdk-headless)"
-source "$ROOT/scripts/lib/kafka-libs.sh"
+KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 if [ -z "${BIN:-}" ]; then
   BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
   [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
@@ -62,7 +62,7 @@ stop "$OURS_PID"; stop "$KAFKA_PID"
 
 failed=0
 complaints=$(find "$WORK/ours" -name '*.log' -size +0 -path '*-[0-9]*/*' | paste -sd, |
-  xargs "${JAVA[@]}" kafka.tools.DumpLogSegments --files 2>&1 | grep -vE '^Dumping|^Log starting offset|isvalid: true$' || true)
+  xargs "${JAVA[@]}" org.apache.kafka.tools.DumpLogSegments --files 2>&1 | grep -vE '^Dumping|^Log starting offset|isvalid: true$' || true)
 [ -z "$complaints" ] && echo "pass  Kafka's tool reads all segments" || { failed=1; echo "FAIL  Kafka's tool reports:"; head -5 <<<"$complaints"; }
 start_ours; start_kafka
 settled ours "$OURS"; settled kafka "$KAFKA"

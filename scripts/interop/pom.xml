@@ -1,5 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Apache Kafka's own command-line tools, as jars. Nothing here is built: run.sh only copies the dependencies. -->
+<!-- Apache Kafka's broker and command-line tools, as jars. Nothing here is built: scripts only copy the dependencies.
+     scripts/lib/kafka-libs.sh overrides kafka.version. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>
@@ -7,11 +8,11 @@
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <kafka.version>4.1.0</kafka.version>
+    <kafka.version>4.4.0</kafka.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
   <dependencies>
-    <!-- ConfigCommand and DumpLogSegments -->
+    <!-- the broker and StorageTool -->
     <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>${kafka.version}</version></dependency>
     <!-- the console clients, TopicCommand, GetOffsetShell, ... -->
     <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-tools</artifactId><version>${kafka.version}</version></dependency>

@@ -7,7 +7,7 @@ TAB=$'\t'
 KCAT_FORMAT='%p\t%o\t%S\t%k\t%s\n'
 
 write_kcat() { kc -P -t "$1" -K "$TAB" -z "$2" <"$WORK/corpus" 2>&1; }
-write_java() { console_producer --topic "$1" --compression-codec "$2" --property parse.key=true --property key.separator="$TAB" <"$WORK/corpus"; }
+write_java() { console_producer --topic "$1" --compression-codec "$2" --reader-property parse.key=true --reader-property key.separator="$TAB" <"$WORK/corpus"; }
 write() { create "$2" $PARTITIONS; "write_$1" "$2" "$3"; }
 
 # Both readers print partition, offset, key and value, sorted by partition and offset.
@@ -19,8 +19,8 @@ read_java() {
     n=$(awk -F: -v p="$p" '$2 == p { print $3 }' "$WORK/ends")
     [ "$n" -gt 0 ] || continue
     console_consumer --topic "$1" --partition "$p" --offset earliest --max-messages "$n" \
-      --property print.partition=true --property print.offset=true --property print.key=true \
-      --property key.separator="$TAB" --property null.literal='<null>'
+      --formatter-property print.partition=true --formatter-property print.offset=true --formatter-property print.key=true \
+      --formatter-property key.separator="$TAB" --formatter-property null.literal='<null>'
   done | sed -E 's/^Partition:([0-9]+)\tOffset:([0-9]+)\t/\1\t\2\t/'
 }
 # kcat's third column is the length of the value, -1 for null (a corpus has none)

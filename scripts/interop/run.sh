@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Tests a broker with unmodified Kafka clients and tools.
-#   scripts/interop/run.sh [HOST:PORT]
-# Without HOST:PORT, starts this repository's broker (the release build, else the debug build) on a free port with a
+# Tests a broker with unmodified Kafka clients and tools. pom.xml gives the version of the Java clients and tools.
+#   scripts/interop/run.sh [--kafka | HOST:PORT]
+# Without an argument, starts this repository's broker (the release build, else the debug build) on a free port with a
 # temporary data directory. It then also kills the broker, restarts it and reads everything again.
+# With --kafka, does the same with Apache Kafka of the clients' version, to show that the checks expect Kafka's
+# behaviour. The checks of the secure cluster are skipped, because they use Corelog's flags and subcommands.
 # Installs missing dependencies: kcat, a JDK, Node.js and Go with apt, and the clients from their package registries.
 # The last line is "N passed, N failed, N skipped"; the status is non-zero if anything failed.
 #   INTEROP_LINES     size of the corpus: a number of lines (200000), or all
@@ -28,6 +30,10 @@ need mvn maven || die "maven cannot be installed"
 [ -n "$(find /var/lib/apt/lists -name '*Packages*' -print -quit 2>/dev/null)" ] || apt_update || true
 jars || die "Kafka's tools cannot be fetched"
 
+IS_KAFKA=
+if [ "${1:-}" = --kafka ]; then
+  IS_KAFKA=1 BROKER_CMD="$HERE/kafka-server.sh $LIBS {data} {port} $(free_port)"; shift
+fi
 if [ $# -gt 0 ]; then
   OWN_BROKER= BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
 else
@@ -58,7 +64,7 @@ if [ -n "$OWN_BROKER" ]; then
   restart || die "the broker failed to restart"
   real_input_after_restart
   share_checks_after_restart " after kill -9"
-  secure_checks
+  if [ -n "$IS_KAFKA" ]; then check "secure" skip "needs Corelog"; else secure_checks; fi
 else
   share_checks_after_restart
   check "after kill -9" skip "the broker was not started here"

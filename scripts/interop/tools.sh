@@ -64,18 +64,18 @@ console_idempotent() { # the console producer is idempotent by default
   same "$(kc -C -t ta-$RUN -o beginning -e -q | sort -n | md5sum)" "$(seq 20000 | md5sum)"
 }
 console_headers() {
-  create tb-$RUN; printf 'h1:a,h2:b\tkey\tvalue\n' | console_producer --topic tb-$RUN --property parse.headers=true --property parse.key=true
-  console_consumer --topic tb-$RUN --partition 0 --offset earliest --max-messages 1 --property print.headers=true --property print.key=true --property print.timestamp=true >"$WORK/out"
+  create tb-$RUN; printf 'h1:a,h2:b\tkey\tvalue\n' | console_producer --topic tb-$RUN --reader-property parse.headers=true --reader-property parse.key=true
+  console_consumer --topic tb-$RUN --partition 0 --offset earliest --max-messages 1 --formatter-property print.headers=true --formatter-property print.key=true --formatter-property print.timestamp=true >"$WORK/out"
   want '^CreateTime:[0-9]{13}.h1:a,h2:b.key.value$' "$WORK/out"
 }
 console_tombstone() {
   create tc-$RUN 1 --config cleanup.policy=compact
-  printf 'k\tNONE\n' | console_producer --topic tc-$RUN --property parse.key=true --property null.marker=NONE
+  printf 'k\tNONE\n' | console_producer --topic tc-$RUN --reader-property parse.key=true --reader-property null.marker=NONE
   same "$(kc -C -t tc-$RUN -o beginning -e -q -f '%k=%S')" k=-1
 }
 log_append_time() {
   create td-$RUN 1 --config message.timestamp.type=LogAppendTime; seq 3 | kc -P -t td-$RUN
-  console_consumer --topic td-$RUN --partition 0 --offset earliest --max-messages 3 --property print.timestamp=true >"$WORK/out"
+  console_consumer --topic td-$RUN --partition 0 --offset earliest --max-messages 3 --formatter-property print.timestamp=true >"$WORK/out"
   same "$(grep -cE '^LogAppendTime:[0-9]{13}' "$WORK/out")" 3
 }
 topic_codec() { # the broker recompresses
@@ -84,7 +84,7 @@ topic_codec() { # the broker recompresses
 }
 producer_perf() {
   create tf-$RUN 4
-  kafka $T.ProducerPerformance --topic tf-$RUN --num-records 20000 --record-size 200 --throughput -1 --producer-props bootstrap.servers="$BOOTSTRAP" acks=$1 compression.type=$2 >"$WORK/out"
+  kafka $T.ProducerPerformance --topic tf-$RUN --num-records 20000 --record-size 200 --throughput -1 --bootstrap-server "$BOOTSTRAP" --command-property acks=$1 compression.type=$2 >"$WORK/out"
   want '^20000 records sent' "$WORK/out"
   offsets --topic tf-$RUN --time -1 >"$WORK/out"; same "$(awk -F: '{ s += $3 } END { print s }' "$WORK/out")" 20000
   topics --delete --topic tf-$RUN; gone() { topics --list >"$WORK/out"; deny "^tf-$RUN\$" "$WORK/out"; }; eventually 30 gone
@@ -98,7 +98,7 @@ dump_log() {
   eventually 60 sealed || { echo "no sealed segment:"; ls -l "$DATA_DIR/tg-$RUN-0/"; return 1; }
   local first second; first=$(sed -n 1p "$WORK/segments"); second=$(basename "$(sed -n 2p "$WORK/segments")" .log)
   same "$(basename "$first")" 00000000000000000000.log
-  kafka kafka.tools.DumpLogSegments --files "$first" --print-data-log >"$WORK/out"
+  kafka $T.DumpLogSegments --files "$first" --print-data-log >"$WORK/out"
   deny 'isvalid: false' "$WORK/out"; deny 'corrupt|Mismatch|non-consecutive|bytes remaining|truncat|Exception|invalid' "$WORK/out"
   want 'Log starting offset: 0' "$WORK/out"
   same "$(grep -oE 'lastOffset: [0-9]+' "$WORK/out" | tail -1)" "lastOffset: $((10#$second - 1))"

@@ -626,9 +626,64 @@ pub enum Bug {
     DecidesBeforeOwnEntry,
     /// Deliberate bug: the controller replies as soon as it has proposed a change, before the change is committed.
     RepliesBeforeCommit,
+    /// Deliberate bug: a leader evicts segments as soon as their objects are written, before the commit (TS10).
+    EvictsBeforeCommit,
+    /// Deliberate bug: an upload round is committed while its objects are still being written (TS7).
+    CommitsBeforePuts,
+    /// Deliberate bug: the controller accepts a change of the remote pointer from a deposed leader (TS5).
+    CommitFromAnyEpoch,
+    /// Deliberate bug: a sweep deletes the objects that were written for the next commit (TS13).
+    SweepsNextCommit,
+    /// Deliberate bug: a round's objects are deleted when its commit times out, although it may still apply (TS5).
+    DeletesAfterCommitTimeout,
+    /// Deliberate bug: the objects that a new manifest drops are deleted before it is committed (TS7).
+    DeletesBeforeCommit,
+    /// Deliberate bug: segments above the last stable offset are uploaded (TS8).
+    UploadsOpenTransactions,
+    /// Deliberate bug: an object's index lists only the aborted transactions whose markers are in the object (TS2).
+    AbortedByOwnMarkers,
+    /// Deliberate bug: a read below the local start continues at the first local record (TS18).
+    RemoteReadSkips,
+    /// Deliberate bug: a follower resumes above the remote tier without its producers and leader epochs (TS14).
+    ResumesWithoutState,
+    /// Deliberate bug: a follower empties its log before it has the log state with which it resumes (TS14).
+    ResetsBeforeStateLoads,
+    /// Deliberate bug: switching tiering off keeps the remote end, although the objects are deleted (TS23).
+    SwitchOffKeepsEnd,
+    /// Deliberate bug: a frozen partition evicts segments (TS25).
+    EvictsWhileFrozen,
+    /// Deliberate bug: a new leader compares only its end offset with the remote tier, not its leader epoch (TS16).
+    RemoteMatchByOffset,
+    /// Deliberate bug: a new leader ignores the log start offset in a pointer that names no objects (TS16).
+    NoFloorWithoutObjects,
+    /// Deliberate bug: a transaction that began in the remote tier stays open after its marker was lost (TS17).
+    LostMarkerNotRestored,
+    /// Deliberate bug: `--max-disk` deletes segments of a tiered log that are not uploaded (TS11).
+    MaxDiskDeletesTiered,
+    /// Deliberate bug: retention counts a segment twice if both tiers have it (TS12).
+    TiersCountedTwice,
+    /// Deliberate bug: an outage of the store is reported to consumers as OFFSET_OUT_OF_RANGE (TS22).
+    OutageIsOutOfRange,
+    /// Deliberate bug: a load from the store is cancelled when the fetch that started it returns (TS19).
+    LoadEndsWithRequest,
+    /// Deliberate bug: bytes from the store are served without verifying their checksum (TS3).
+    RemoteChecksumIgnored,
 }
 
 impl Bug {
+    /// The deliberate bugs in tiered storage that the server's randomized simulation must detect. Scripted test scenarios
+    /// cover additional ones.
+    pub const TIERED_BUGS: [Bug; 8] = [
+        Bug::EvictsBeforeCommit,
+        Bug::CommitsBeforePuts,
+        Bug::SweepsNextCommit,
+        Bug::DeletesAfterCommitTimeout,
+        Bug::DeletesBeforeCommit,
+        Bug::UploadsOpenTransactions,
+        Bug::AbortedByOwnMarkers,
+        Bug::RemoteReadSkips,
+    ];
+
     /// The deliberate bugs in the metadata quorum that the engine's cluster tests enable and must detect.
     pub const QUORUM_BUGS: [Bug; 9] = [
         Bug::OlderDiskVotes,

@@ -355,6 +355,8 @@ pub struct RemoteStats {
     pub bytes: Gauge,
     /// The size of the sealed segments that wait for their upload.
     pub lag_bytes: Gauge,
+    /// The age in seconds of the oldest of those segments, measured from its last record.
+    pub lag_seconds: Gauge,
     /// The partitions that are frozen, or whose last upload or deletion failed.
     pub stalled_partitions: Gauge,
 }

@@ -3,10 +3,13 @@
 //! Requests run on a small tokio runtime on the helper CPUs, and wake the requesting core when they end. The library's
 //! retries are off, because the engine has its own. The runtime is never shut down, so a hung store cannot delay an exit.
 
+mod buffers;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use engine::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
 use engine::io::{Io, LocalFuture, uring};
 use futures_lite::StreamExt;
@@ -14,9 +17,11 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, GetOptions, GetResultPayload, ObjectStoreExt, RetryConfig};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::AbortHandle;
+
+use self::buffers::BufferPool;
 
 /// The threads that run requests. They mostly hash and copy.
 const WORKER_THREADS: usize = 2;
@@ -99,14 +104,27 @@ impl RemoteConfig {
             Location::S3 { bucket, prefix } => (bucket, prefix),
         };
         let builder = self.s3_builder(bucket);
-        let is_plain =
-            builder.get_config_value(&AmazonS3ConfigKey::Endpoint).is_some_and(|url| url.starts_with("http://"));
+        let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
+        // Errors quote the endpoint, so it must not hold a password.
+        if endpoint.as_ref().is_some_and(|url| {
+            !matches!(url.split_once("://"), Some(("http" | "https", _))) || url.contains(['@', '?'])
+        }) {
+            return Err(
+                "the endpoint must be https://HOST[:PORT] or http://HOST[:PORT], without credentials. Those go into \
+                        the environment variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                    .into(),
+            );
+        }
+        let is_plain = endpoint.is_some_and(|url| url.starts_with("http://"));
         let mut options = object_store::ClientOptions::new().with_allow_http(is_plain).with_timeout_disabled();
         if let Some(path) = &self.ca {
             let unreadable =
                 |error: &dyn std::fmt::Display| format!("cannot read --remote-ca {}: {error}", path.display());
             let pem = std::fs::read(path).map_err(|error| unreadable(&error))?;
             let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| unreadable(&error))?;
+            if certificates.is_empty() {
+                return Err(unreadable(&"the file has no PEM certificate"));
+            }
             options = certificates.into_iter().fold(options, object_store::ClientOptions::with_root_certificate);
         }
         let bucket = builder.with_client_options(options).build().map_err(|error| error.to_string())?;
@@ -119,6 +137,7 @@ struct Backend {
     config: RemoteConfig,
     /// `None` until the first request, and after the store has rejected the credentials.
     client: Mutex<Option<Client>>,
+    buffers: BufferPool,
 }
 
 /// The configured store.
@@ -162,7 +181,11 @@ impl RemoteStore {
         let runtime = uring::spawn_background_thread("remote", run)
             .and_then(|()| receiver.recv().map_err(std::io::Error::other)?);
         Ok(Arc::new(RemoteStore {
-            backend: Arc::new(Backend { config: config.clone(), client: Mutex::new(client) }),
+            backend: Arc::new(Backend {
+                config: config.clone(),
+                client: Mutex::new(client),
+                buffers: BufferPool::default(),
+            }),
             runtime: runtime.map_err(|error| format!("Cannot start the threads of the remote store: {error}."))?,
             needs_read_back: config.verify.unwrap_or(!is_aws),
         }))
@@ -201,6 +224,16 @@ impl Backend {
         self.client.lock().expect("the store client's lock is not poisoned")
     }
 
+    async fn get(&self, client: &Client, name: String, range: std::ops::Range<u64>) -> object_store::Result<Bytes> {
+        let result = client.get_opts(&name.into(), GetOptions::new().with_range(Some(range))).await?;
+        let GetResultPayload::Stream(mut chunks) = result.payload else { return result.bytes().await };
+        let mut buffer = self.buffers.take((result.range.end - result.range.start) as usize);
+        while let Some(chunk) = chunks.try_next().await? {
+            buffer.bytes.extend_from_slice(&chunk);
+        }
+        Ok(Bytes::from_owner(buffer))
+    }
+
     async fn serve(self: Arc<Self>, request: StoreRequest) -> Result<StoreResponse, StoreError> {
         let mut response = StoreResponse::default();
         if let (Location::Directory(root), false) = (&self.config.location, matches!(request, StoreRequest::Get { .. }))
@@ -225,7 +258,7 @@ impl Backend {
         let result = match request {
             StoreRequest::Put { name, bytes } => client.put(&name.into(), bytes.into()).await.map(drop),
             StoreRequest::Get { name, range } => {
-                client.get_range(&name.into(), range).await.map(|bytes| response.bytes = bytes)
+                self.get(&client, name, range).await.map(|bytes| response.bytes = bytes)
             }
             StoreRequest::List { directory, after } => {
                 let directory = ObjectPath::from(directory);
@@ -251,7 +284,12 @@ impl Backend {
                 // The server's response can quote the access key.
                 StoreError::new(StoreErrorKind::Denied, "the store denies access with these credentials")
             }
-            error => unavailable(error),
+            error => {
+                // Only the innermost error tells a refused connection from an untrusted certificate.
+                let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
+                let (text, cause) = (error.to_string(), causes.last().map(ToString::to_string).unwrap_or_default());
+                unavailable(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+            }
         })
     }
 }
@@ -299,6 +337,16 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_needs_a_scheme_and_has_no_credentials() {
+        for endpoint in ["http://user:hunter2@host", "host:9000"] {
+            let location = Location::parse("s3://b").expect("a valid URL");
+            let config =
+                RemoteConfig { location, endpoint: Some(endpoint.into()), region: None, ca: None, verify: None };
+            assert!(config.connect().is_err_and(|it| it.contains("the endpoint must be") && !it.contains("hunter2")));
+        }
+    }
 
     #[test]
     fn location_is_parsed_without_repeating_credentials() {

@@ -192,7 +192,7 @@ pub(super) async fn change(context: &mut Context<'_>, changes: &[RemoteChange]) 
             RemoteChange::Pointer(id, leader_epoch, change) => {
                 let is_leader =
                     image.partition(id.topic_id, id.partition).is_some_and(|it| it.leader_epoch == *leader_epoch);
-                if is_leader && is_tiered(&image.topics[&id.topic_id].configs) {
+                if (is_leader || planted!(CommitFromAnyEpoch)) && is_tiered(&image.topics[&id.topic_id].configs) {
                     let current =
                         pointers.get(id).copied().unwrap_or_else(|| image.remote.pointer(id.topic_id, id.partition));
                     pointers.extend(changed(current, *change).filter(|next| *next != current).map(|next| (*id, next)));

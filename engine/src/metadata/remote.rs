@@ -80,7 +80,8 @@ impl RemotePointer {
     /// Returns the pointer after tiering is switched off (TS23). It names no object, so a sweep deletes them all.
     pub(crate) fn switched_off(&self) -> RemotePointer {
         let (sequence, generation) = (self.sequence + 1, self.generation + 1);
-        RemotePointer { sequence, generation, start: self.start, end: self.start, ..RemotePointer::default() }
+        let end = if planted!(SwitchOffKeepsEnd) { self.end } else { self.start };
+        RemotePointer { sequence, generation, start: self.start, end, ..RemotePointer::default() }
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {

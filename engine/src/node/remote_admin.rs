@@ -56,11 +56,11 @@ pub enum RemoteRequest {
     TakeOver(String),
     /// Copies the manifest of a partition, given by topic id and index: [`PreparedPartition`].
     PreparePartition(String, i32),
-    /// Creates a topic with the given pointers and leader epochs, by partition index: `()`.
+    /// Creates a topic with the given pointers and leader epochs, by partition index: its replication factor.
     RestoreTopic(SavedTopic, Vec<(i32, RemotePointer, i32)>),
     /// Reads the offsets that a coordinator partition of the cluster with this id has saved: [`SavedOffsets`].
     ReadOffsets(String, i32),
-    /// Restores the ACLs of the cluster with this id: `()`.
+    /// Restores the ACLs of the cluster with this id, and finishes the restore: `()`.
     RestoreAcls(String),
 }
 

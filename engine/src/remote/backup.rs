@@ -3,9 +3,11 @@
 //! ```text
 //! backup/<cluster id>/metadata/<20-digit milliseconds>-<nonce>
 //! backup/<cluster id>/offsets/<coordinator partition>/<20-digit milliseconds>-<nonce>
+//! backup/<cluster id>/restore/unfinished
 //! ```
 //!
-//! Each cluster has its own directory, so a restored cluster never displaces the backups of its predecessor.
+//! Each cluster has its own directory, so a restored cluster never displaces the backups of its predecessor. It writes
+//! no backup until its restore has finished, so a cluster's backup is never a part of another.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +60,8 @@ pub struct SavedOffset {
     pub metadata: String,
 }
 
-/// The committed offsets of one coordinator partition, by group id and topic name.
+/// The committed offsets of one coordinator partition, by group id and topic name. In the store, `/` and the topic's id
+/// follow the name.
 pub type SavedOffsets = BTreeMap<String, BTreeMap<String, Vec<SavedOffset>>>;
 
 /// The metadata of a cluster, without secrets and without anything that describes its nodes.
@@ -114,6 +117,16 @@ pub(crate) fn metadata_directory(cluster_id: &str) -> String {
 
 pub(crate) fn offsets_directory(cluster_id: &str) -> String {
     format!("{BACKUPS}/{cluster_id}/offsets")
+}
+
+/// Returns the name of the object that exists while the cluster is being restored.
+pub(crate) fn restore_marker(cluster_id: &str) -> String {
+    format!("{BACKUPS}/{cluster_id}/restore/unfinished")
+}
+
+/// Returns true if a restore into the cluster has begun and not finished.
+pub(crate) async fn is_restoring(client: &StoreClient, cluster_id: &str) -> Result<bool, StoreError> {
+    Ok(client.list_all(&format!("{BACKUPS}/{cluster_id}/restore")).await?.contains(&restore_marker(cluster_id)))
 }
 
 /// Returns the time in a backup's name, in milliseconds since the Unix epoch.

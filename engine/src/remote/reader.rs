@@ -372,8 +372,13 @@ impl RemoteReader {
         object: &Entry,
         ranges: &[RemoteChecksumRange],
     ) -> Result<Vec<Bytes>, StoreError> {
+        let began = self.client.io().now();
         let pieces: Vec<_> = ranges.iter().map(|range| Checksum { bytes: range.length, crc: range.crc }).collect();
-        self.client.get(&names::part(id, &object.stem, ranges[0].part), ranges[0].position, &pieces).await
+        let loaded = self.client.get(&names::part(id, &object.stem, ranges[0].part), ranges[0].position, &pieces).await;
+        if planted!(LoadEndsWithRequest) && self.client.io().now().since(began) > Duration::from_millis(500) {
+            return Err(StoreError::new(crate::io::store::StoreErrorKind::Unavailable, "the fetch has returned"));
+        }
+        loaded
     }
 
     /// Returns the least memory that a block counts for.

@@ -208,6 +208,9 @@ impl RoundWriter {
 
     /// Reads every object of the round back and verifies it, if the store needs that (TS27).
     pub(crate) async fn read_back(&self) -> Result<(), RoundError> {
+        if planted!(CommitsBeforePuts) {
+            return Ok(());
+        }
         for (name, checksum) in self.written.iter().filter(|_| self.client.needs_read_back()) {
             let (_memory, mut losses) = (self.pool.reserve(checksum.bytes as usize).await, 0);
             while let Err(error) = self.client.get_one(name, 0, *checksum).await {
@@ -249,6 +252,9 @@ impl RoundWriter {
     }
 
     async fn wait_for_puts(&mut self, max_in_flight: usize) -> Result<(), RoundError> {
+        if planted!(CommitsBeforePuts) {
+            return Ok(());
+        }
         while self.in_flight.len() > max_in_flight {
             self.in_flight.pop_front().expect("a PUT is in flight").await.ok_or(RoundError::Obsolete)?;
         }

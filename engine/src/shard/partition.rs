@@ -227,7 +227,7 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
-        self.has_lost_markers = !log.producers_with_lost_markers().is_empty();
+        self.has_lost_markers = !log.producers_with_lost_markers().is_empty() && !planted!(LostMarkerNotRestored);
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {

@@ -73,6 +73,9 @@ pub enum AdoptionEffect {
     None,
     /// The log, which has these offsets, is shorter than the manifest or differs from it, and is emptied (TS16).
     DiscardsLog(Range<i64>),
+    /// The log is kept, but these offsets will be read from the store. Equal leader epochs do not prove equal records
+    /// there, because a cluster that has lost metadata assigns its epochs again.
+    Overlaps(Range<i64>),
     /// These offsets lie between the manifest and the log, so the manifest's records cannot be served.
     LeavesGap(Range<i64>),
 }
@@ -140,6 +143,9 @@ impl RemoteTier {
             Some(_) => AdoptionEffect::DiscardsLog(log.log_start_offset()..log.log_end_offset()),
             None if next.has_records() && next.end < log.log_start_offset() => {
                 AdoptionEffect::LeavesGap(next.end..log.log_start_offset())
+            }
+            None if next.has_records() && next.end > log.remote().end.max(log.log_start_offset()) => {
+                AdoptionEffect::Overlaps(log.remote().end.max(log.log_start_offset())..next.end)
             }
             None => AdoptionEffect::None,
         })
@@ -241,6 +247,9 @@ impl RemoteTier {
     ///
     /// An object counts as lost only in the right store and with current metadata. Old metadata names deleted objects.
     pub(super) fn on_read_failed(&self, id: PartitionId, offset: i64, error: &StoreError) -> ErrorCode {
+        if planted!(OutageIsOutOfRange) {
+            return ErrorCode::OffsetOutOfRange;
+        }
         let is_lost = error.kind.is_object_lost() && self.has_lease(id);
         if is_lost && self.context.node_events.claim_warning(NodeWarning::RemoteObjectLost, self.context.io.now()) {
             tracing::error!(

@@ -302,6 +302,11 @@ fn describe(plan: &AdoptionPlan) -> String {
         AdoptionEffect::DiscardsLog(range) => {
             format!("the local log with the {} does not continue them and is DISCARDED", offsets(range))
         }
+        AdoptionEffect::Overlaps(range) => format!(
+            "the local log is kept, but its {} are REPLACED by the store's. These differ if producers have written them \
+             since the cluster was started on old disks",
+            offsets(range)
+        ),
         AdoptionEffect::LeavesGap(range) => {
             format!("neither tier has the {}, so all earlier records are DELETED", offsets(range))
         }

@@ -277,6 +277,9 @@ impl Renderer<'_> {
         self.gauge("corelog_remote_bytes", help, |core| &core.remote.bytes);
         let help = "Bytes of sealed segments that wait for their upload, in the partitions led by this broker.";
         self.gauge("corelog_remote_upload_lag_bytes", help, |core| &core.remote.lag_bytes);
+        let help = "Seconds since the oldest segment that waits for its upload received its last record.";
+        let lag = self.cores.iter().map(|core| core.remote.lag_seconds.get()).max().unwrap_or(0);
+        self.one("corelog_remote_upload_lag_seconds", "gauge", help, lag);
         let help = "Tiered partitions led by this broker that are frozen, or whose last upload or deletion failed.";
         self.gauge("corelog_remote_stalled_partitions", help, |core| &core.remote.stalled_partitions);
     }

@@ -4,7 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
 use engine::protocol::messages::offset_commit::{
@@ -63,11 +66,14 @@ impl Tiered {
 
     fn start(&mut self) {
         let url = format!("file://{}", self.store.display());
+        let authorizer = format!("authorizer.class.name={STANDARD_AUTHORIZER}");
         let settings = [
             "auto.leader.rebalance.enable=false",
             "remote.log.manager.task.interval.ms=100",
             "log.retention.check.interval.ms=100",
             "remote.backup.interval.ms=100",
+            &authorizer,
+            "allow.everyone.if.no.acl.found=true",
         ];
         let flags: Vec<&str> =
             ["--remote-store", &url].into_iter().chain(settings.into_iter().flat_map(|it| ["--set", it])).collect();
@@ -149,6 +155,37 @@ impl Tiered {
         })
     }
 
+    /// Allows `user` to describe the resource `name`, of the type with Kafka's code `resource_type`.
+    fn allow_describe(&self, user: &str, resource_type: i8, name: &str) {
+        let (resource_name, principal, host) = (name.into(), user.into(), "*".into());
+        let creation = AclCreation {
+            resource_type,
+            resource_name,
+            resource_pattern_type: 3,
+            principal,
+            host,
+            operation: 8,
+            permission_type: 3,
+        };
+        let request = CreateAclsRequest { creations: vec![creation] };
+        assert_eq!(self.cluster.client(0).request(&request, 3, |it| it.results[0].error_code).ok(), Some(0));
+    }
+
+    /// Deletes all ACLs, and returns their number.
+    fn delete_acls(&self) -> usize {
+        let any = DeleteAclsFilter {
+            resource_type_filter: 1,
+            resource_name_filter: None,
+            pattern_type_filter: 1,
+            principal_filter: None,
+            host_filter: None,
+            operation: 1,
+            permission_type: 1,
+        };
+        let request = DeleteAclsRequest { filters: vec![any] };
+        self.cluster.client(0).request(&request, 3, |it| it.filter_results[0].matching_acls.len()).expect("a response")
+    }
+
     fn await_backup(&self, text: &str) {
         // A file has a suffix with `#` until it is complete.
         let is_complete = |path: &PathBuf| path.file_name().is_some_and(|name| !name.to_string_lossy().contains('#'));
@@ -171,6 +208,8 @@ fn restore_after_losing_every_disk(name: u8, nodes: u8) {
     tiered.produce(0..10);
     tiered.await_eviction(9);
     tiered.assert_records(10);
+    tiered.allow_describe("User:bob", 2, "other");
+    tiered.await_backup(&"User:bob".bytes().map(|byte| format!("{byte:02x}")).collect::<String>());
     tiered.commit(10);
     tiered.await_backup(r#""offset":10"#);
     tiered.await_backup(&format!(r#""name":"{TOPIC}""#));
@@ -190,7 +229,9 @@ fn restore_after_losing_every_disk(name: u8, nodes: u8) {
     tiered.produce(9..16);
     tiered.await_eviction(15);
     tiered.commit(12);
+    assert_eq!(tiered.delete_acls(), 1);
     assert_eq!(tiered.remote(&["restore", "--confirm", &old_id]).0, 0, "a restore can be repeated");
+    assert_eq!(tiered.delete_acls(), 0, "a revoked ACL stays revoked");
     assert_eq!(tiered.committed(), 12);
     (0..nodes).for_each(|number| tiered.cluster.kill(number));
     tiered.start();
@@ -206,6 +247,41 @@ fn a_single_node_is_restored_from_its_store() {
 #[test]
 fn a_cluster_is_restored_from_its_store() {
     restore_after_losing_every_disk(62, 3);
+}
+
+#[test]
+fn a_cluster_that_is_lost_before_its_first_backup_is_skipped() {
+    let mut tiered = Tiered::new(66, 1);
+    tiered.produce(0..4);
+    tiered.await_eviction(3);
+    tiered.commit(2);
+    tiered.await_backup(r#""offset":2"#);
+    tiered.await_backup(&format!(r#""name":"{TOPIC}""#));
+    let old_id = fs::read_to_string(&tiered.objects("owner/")[0]).expect("a marker holds the cluster id");
+    let mut producer_ids = Vec::new();
+    for _ in 0..2 {
+        tiered.cluster.lose_disk(0);
+        let newer = tiered.objects("backup/").into_iter().filter(|path| !path.to_string_lossy().contains(&old_id));
+        newer.for_each(|path| fs::remove_file(path).expect("the backup exists"));
+        tiered.start();
+        let (status, output) = tiered.remote(&["restore", "--confirm", &old_id]);
+        assert_eq!((status, tiered.committed()), (0, 2), "{output}");
+        producer_ids.push(tiered.producer_id());
+    }
+    assert!(producer_ids[0] < producer_ids[1]);
+}
+
+#[test]
+fn only_status_and_verify_are_allowed_without_alter() {
+    let tiered = Tiered::new(67, 1);
+    tiered.allow_describe("User:ANONYMOUS", 4, "kafka-cluster");
+    assert_eq!((tiered.remote(&["status"]).0, tiered.remote(&["verify"]).0), (0, 0));
+    for words in
+        [&["claim"][..], &["restore", "--confirm", "x"], &["adopt", TOPIC, "--partition", "0", "--empty", "--yes"]]
+    {
+        let (status, output) = tiered.remote(words);
+        assert!(status == 1 && output.to_lowercase().contains("authoriz"), "{output}");
+    }
 }
 
 #[test]
@@ -256,14 +332,19 @@ fn adopt_after_a_rollback(name: u8, nodes: u8) {
     }
     tiered.start();
     let objects = tiered.objects(".log.");
-    tiered.produce(4..8);
     tiered.await_partition("the freeze", |it| it["is_frozen"] == true);
+    // A log that reaches beyond the store's may have its leader epochs, although the records differ.
+    tiered.produce(4..if nodes == 1 { 14 } else { 8 });
     assert_eq!(tiered.objects(".log."), objects);
     let (status, output) = tiered.remote(&["adopt", "--all"]);
-    assert!(status == 1 && output.contains("offsets 0 to 11") && output.contains("DISCARDED"), "{output}");
+    let is_replaced = output.contains("offsets 3 to 11 are REPLACED");
+    assert!(
+        status == 1 && output.contains("offsets 0 to 11") && (is_replaced || output.contains("DISCARDED")),
+        "{output}"
+    );
     let (status, output) = tiered.remote(&["adopt", "--all", "--yes"]);
     assert_eq!(status, 0, "{output}");
-    tiered.produce(12..16);
+    tiered.produce(if is_replaced { 14 } else { 12 }..16);
     tiered.await_eviction(15);
     tiered.assert_records(16);
 }

@@ -24,7 +24,7 @@ use engine::limits::{
 use engine::memory::{Class as Memory, MemoryBudget};
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
-use engine::node::{BypassPolicy, ClusterConfig, JournalLocation, NodeConfig, node_mailboxes};
+use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 
 use watch::InvariantMonitor;
@@ -144,6 +144,8 @@ pub(crate) struct Broker {
     deletion_step_bytes: Cell<u64>,
     /// The object store of the broker's later runs.
     pub(crate) remote_store: RefCell<Option<SimStore>>,
+    /// The disk limit of the broker's later runs.
+    pub(crate) max_disk: Cell<Option<MaxDisk>>,
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
     /// Configuration of the latest run, which gives access to the per-core stats.
@@ -167,6 +169,7 @@ impl Broker {
             journal_dir: Cell::new(JOURNAL_DIRS[0]),
             journal_dir_runs: Cell::new(0),
             remote_store: RefCell::default(),
+            max_disk: Cell::new(None),
             deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
             ready,
             failures: Rc::default(),
@@ -266,7 +269,7 @@ impl Broker {
             journal_iops: std::num::NonZeroU32::new(2_000).filter(|_| self.world.seed() % 11 == 10),
             min_zero_copy_bytes: self.world.min_zero_copy_bytes(),
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
-            max_disk: None,
+            max_disk: self.max_disk.get(),
             remote_store: self.remote_store.borrow().clone().map(|store| Arc::new(store) as _),
             cluster: self.cluster.borrow().clone(),
         };
@@ -488,6 +491,15 @@ impl Broker {
         let current_config = self.current_config.borrow();
         let current_config = current_config.as_ref().expect("the broker has been started");
         current_config.shared.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
+    }
+
+    /// Runs `action` on the first core of the running broker.
+    pub(crate) fn on_core<T: 'static, F: Future<Output = T> + 'static>(
+        &self,
+        action: impl FnOnce(Core) -> F + 'static,
+    ) -> T {
+        let core = self.watch.first_core().expect("the broker is running");
+        self.world.block_on(self.broker, move |_| action(core))
     }
 
     /// Returns the fatal errors that stopped the broker since the last call.

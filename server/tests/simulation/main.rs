@@ -126,6 +126,10 @@ const TIERED: WorkloadSpec = WorkloadSpec {
     corrupts_disk: false,
 };
 
+/// A single node with tiered storage and a faulty store.
+const TIERED_NODE: WorkloadSpec =
+    WorkloadSpec { test: "tiered_node_survives_store_faults", run_seed: replicated::tiered::run_single_node, ..TIERED };
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -188,6 +192,11 @@ mod node_seeds {
     }
 
     #[test]
+    fn tiered_node_survives_store_faults() {
+        check_workload(TIERED_NODE, 12);
+    }
+
+    #[test]
     fn records_are_kept_over_sasl() {
         let run_seed = |seed| guarded::run_seed(RECORDS.run_seed, seed);
         check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 16);
@@ -237,6 +246,13 @@ mod cluster_seeds {
     #[test]
     fn tiered_records_survive_store_faults() {
         check_workload(TIERED, 8);
+    }
+
+    #[test]
+    fn tiered_cluster_recovers_after_force_standalone() {
+        let (test, run_seed) =
+            ("tiered_cluster_recovers_after_force_standalone", replicated::tiered::scenarios::force_standalone);
+        check_workload(WorkloadSpec { test, run_seed, min_acknowledged: 20, ..TIERED }, 2);
     }
 
     /// Regression test: a read kept returning the error of an outage although its load had succeeded since.

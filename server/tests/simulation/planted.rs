@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::planted::{Bug, max_detections, plant};
 
+use crate::replicated::tiered::scenarios as tiered;
 use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, resume_deposed_coordinator};
 use crate::report::{WorkloadSpec, check_seed, panic_message};
-use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, env_number};
+use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number};
 
 /// Bugs that need the group and transaction workload.
 const COORDINATOR_BUGS: [Bug; 7] = [
@@ -98,10 +99,11 @@ fn planted_bugs_are_found() {
                 .into_iter()
                 .chain(Bug::LOG_BUGS)
                 .chain(Bug::CLUSTER_BUGS)
-                .chain(Bug::COMPACTED_REPLICA_BUGS);
+                .chain(Bug::COMPACTED_REPLICA_BUGS)
+                .chain(Bug::TIERED_BUGS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
-        None => [&Bug::BROKER_BUGS[..], &Bug::CLUSTER_BUGS, &Bug::COMPACTED_REPLICA_BUGS].concat(),
+        None => [&Bug::BROKER_BUGS[..], &Bug::CLUSTER_BUGS, &Bug::COMPACTED_REPLICA_BUGS, &Bug::TIERED_BUGS].concat(),
     };
     for bug in bugs {
         let every = INJECTION_BUGS.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
@@ -126,6 +128,8 @@ fn planted_bugs_are_found() {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
+        } else if Bug::TIERED_BUGS.contains(&bug) {
+            TIERED
         } else if bug == Bug::AckPastHole {
             REPAIRS
         } else if Bug::COMPACTED_REPLICA_BUGS.contains(&bug) {
@@ -162,10 +166,34 @@ fn planted_bugs_of_clusters_are_found_by_scenarios() {
         (Bug::ServesBelowHoles, compacted::read_follower_after_crash, "a state that never existed"),
         (Bug::TransactionsStayOpen, compacted::miss_a_commit_marker, "a transaction is open"),
     ];
+    assert_detected(&scenarios);
+}
+
+#[test]
+fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
+    assert_detected(&[
+        (Bug::CommitFromAnyEpoch, tiered::change_pointer_in_old_epoch, "a deposed leader"),
+        (Bug::ResumesWithoutState, tiered::rebuild_replica, "accepted twice"),
+        (Bug::ResetsBeforeStateLoads, tiered::rebuild_replica, "accepted twice"),
+        (Bug::EvictsWhileFrozen, || drop(tiered::force_standalone(0)), "a frozen partition"),
+        (Bug::RemoteMatchByOffset, tiered::elect_diverged_replica, "the uploaded records win"),
+        (Bug::NoFloorWithoutObjects, tiered::elect_replica_below_log_start, "deleted offsets"),
+        (Bug::LostMarkerNotRestored, tiered::lose_abort_marker, "retries timed out"),
+        (Bug::MaxDiskDeletesTiered, tiered::fill_disk_during_outage, "not uploaded"),
+        (Bug::TiersCountedTwice, tiered::retain_bytes_of_both_tiers, "within retention.bytes"),
+        (Bug::OutageIsOutOfRange, tiered::read_from_failing_then_slow_store, "returned OffsetOutOfRange"),
+        (Bug::RemoteChecksumIgnored, tiered::corrupt_an_object, "served a corrupt"),
+        (Bug::SwitchOffKeepsEnd, tiered::switch_off_and_on, "the uploaded records are deleted"),
+        (Bug::LoadEndsWithRequest, tiered::read_from_failing_then_slow_store, "does not serve"),
+    ]);
+}
+
+/// Checks that each scenario panics with the given text if its bug is planted.
+fn assert_detected(scenarios: &[(Bug, fn(), &str)]) {
     let is_missed = |(bug, scenario, expected): &(Bug, fn(), &str)| {
         plant(Some(*bug));
         !std::panic::catch_unwind(scenario).is_err_and(|panic| panic_message(&*panic).contains(expected))
     };
-    let missed: Vec<Bug> = scenarios.into_iter().filter(is_missed).map(|(bug, ..)| bug).collect();
+    let missed: Vec<Bug> = scenarios.iter().copied().filter(is_missed).map(|(bug, ..)| bug).collect();
     assert_eq!(missed, []);
 }

@@ -78,12 +78,16 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option
     let cluster = cluster_of(World::new(seed, faults), options.collect());
     crate::seed::vary_disk_options(&cluster);
     crate::guarded::prepare(&cluster);
-    cluster.form_cluster(*rng.pick(&[3, 3, count]));
+    let controllers = *rng.pick(&[3, 3, count]);
+    if count > 1 {
+        cluster.form_cluster(controllers);
+    }
     let topics: &[Topic] = match has_coordinators {
         true => &[Topic::Atomic, Topic::Kept],
         false => &[Topic::Kept, Topic::Keyed, Topic::Short, Topic::Risky],
     };
     let factors = *rng.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
+    let factors = if count == 1 { (1, 1) } else { factors };
     let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut rng);
     let mut nemesis = Nemesis::new(&cluster, &clients, rng);
     nemesis.builds = versions::Builds::new(seed, seed % 4 == 1 && tiering.is_none());
@@ -109,6 +113,7 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option
     nemesis.quiesce();
     tiering.iter().for_each(|tiering| tiering.wait_for_uploads(&cluster));
     sweep(&cluster, &clients);
+    tiering.iter().for_each(|tiering| tiering.check_objects(&cluster, &clients, &mut nemesis));
     nemesis.tally.extend(tiering.map(|_| ("bytes read from the remote tier", tiered::bytes_read(&cluster))));
     outcome(&cluster, &clients, nemesis)
 }

@@ -43,6 +43,11 @@ impl InvariantMonitor {
         self.cores.borrow_mut().push(MonitoredCore { core: core.downgrade(), held: Cell::default() });
     }
 
+    /// Returns core 0, if it is running.
+    pub(crate) fn first_core(&self) -> Option<Core> {
+        self.cores.borrow().iter().filter_map(|watched| watched.core.get()).find(|core| core.io().core() == 0)
+    }
+
     /// Checks the invariants on all cores.
     ///
     /// # Panics

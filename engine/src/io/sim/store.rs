@@ -20,6 +20,8 @@ pub enum StoreMode {
     Healthy,
     /// One request in this many fails, is applied late, or returns damaged or stale data.
     Flaky(u64),
+    /// Every request succeeds after this additional delay.
+    Slow(Duration),
     /// Every request fails with this error.
     Failing(StoreErrorKind),
     /// No request ever completes.
@@ -83,7 +85,8 @@ impl SimStore {
         let below = |bound: u64| io.random_u64() % bound.max(1);
         let mode = self.state().mode;
         let is_faulty = matches!(mode, StoreMode::Flaky(one_in) if below(one_in) == 0);
-        let latency = Duration::from_micros(1_000 + below(20_000));
+        let latency = Duration::from_micros(1_000 + below(20_000))
+            + if let StoreMode::Slow(delay) = mode { delay } else { Duration::ZERO };
         let failure = |kind| Err(StoreError::new(kind, "simulated failure"));
         let write = match (&request, mode) {
             (_, StoreMode::Hung) => return std::future::pending().await,

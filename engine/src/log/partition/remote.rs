@@ -5,6 +5,7 @@
 //! Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
 
 use super::Log;
+use crate::log::segment::Segment;
 
 /// The offsets of a partition's remote tier, as the applied metadata has them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -66,7 +67,7 @@ impl Log {
     pub(crate) fn evictable_end(&self) -> i64 {
         let RemoteRange { start, end, end_epoch, is_frozen } = self.remote();
         let is_same = end <= self.committed_end() && self.leader_epochs().epoch_of(end - 1) == Some(end_epoch);
-        if start < end && is_same && !is_frozen { end } else { 0 }
+        if start < end && is_same && (!is_frozen || planted!(EvictsWhileFrozen)) { end } else { 0 }
     }
 
     /// Returns the first offset that the next upload must cover.
@@ -74,20 +75,31 @@ impl Log {
         self.pending_start_offset().max(self.remote().start).max(self.remote().end)
     }
 
-    /// Returns the size of the sealed segments that could be uploaded now (TS8).
-    pub(crate) fn uploadable_bytes(&self) -> u64 {
-        if self.config.tiering.is_none_or(|tiering| tiering.is_copy_disabled) {
-            return 0;
+    /// Returns the offset up to which records may be uploaded: all transactions below it are decided (TS8).
+    pub(crate) fn uploadable_end(&self) -> i64 {
+        if planted!(UploadsOpenTransactions) {
+            return self.committed_end();
         }
-        let (start, stable) = (self.upload_start(), self.last_stable_offset());
-        let waiting = self.segments.iter().rev().take_while(|segment| segment.end_offset > start);
-        waiting.filter(|segment| segment.sealed && segment.end_offset <= stable).map(|segment| segment.size).sum()
+        self.last_stable_offset()
+    }
+
+    /// Returns the sealed segments that could be uploaded now, newest first.
+    pub(crate) fn uploadable_segments(&self) -> impl Iterator<Item = &Segment> {
+        let is_copied = self.config.tiering.is_some_and(|tiering| !tiering.is_copy_disabled);
+        let (start, end) = (self.upload_start(), if is_copied { self.uploadable_end() } else { 0 });
+        let waiting = self.segments.iter().rev().take_while(move |segment| is_copied && segment.end_offset > start);
+        waiting.filter(move |segment| segment.sealed && segment.end_offset <= end)
+    }
+
+    /// Returns the size of the [uploadable segments](Log::uploadable_segments).
+    pub(crate) fn uploadable_bytes(&self) -> u64 {
+        self.uploadable_segments().map(|segment| segment.size).sum()
     }
 
     /// Returns the size of the records that only the local tier has. A segment that is partly uploaded does not count,
     /// so that retention counts no byte twice.
     pub(crate) fn local_only_bytes(&self) -> u64 {
-        let end = self.remote().end;
+        let end = if planted!(TiersCountedTwice) { 0 } else { self.remote().end };
         let segments = self.segments.iter().filter(|segment| segment.base_offset >= end).map(|segment| segment.size);
         segments.sum::<u64>() + if self.drained_end_offset >= end { self.undrained_bytes() as u64 } else { 0 }
     }
@@ -108,8 +120,14 @@ impl Log {
     /// Like [`Log::remote_conflict`], for a remote tier with the offsets `range`.
     pub(crate) fn conflict_with(&self, range: RemoteRange, unclean_epoch: i32) -> Option<RemoteConflict> {
         let RemoteRange { start, end, end_epoch, .. } = range;
+        if planted!(NoFloorWithoutObjects) && start >= end {
+            return None;
+        }
         if self.log_end_offset() < start.max(end) {
             return Some(RemoteConflict::MustResume(start.max(end)));
+        }
+        if planted!(RemoteMatchByOffset) {
+            return None;
         }
         let differs =
             start < end && self.log_start_offset() < end && self.leader_epochs().epoch_of(end - 1) != Some(end_epoch);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::{RemoteAdmin, stopping};
+use super::{RemoteAdmin, invalid, stopping};
 use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::{self, CoordinatorKind};
 use crate::io::YieldBudget;
@@ -25,11 +25,15 @@ use crate::version::Version;
 
 /// The longest wait after a failed backup.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The interval at which changed metadata is saved between two full backups. A restore must not apply an old retention.
+const METADATA_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Backups {
     admin: RemoteAdmin,
     /// The checksum of the last backup in each directory, if this broker has been the only writer since.
     written: BTreeMap<String, (i32, Checksum)>,
+    /// The metadata log offset of the last image that was considered for a backup.
+    image_offset: i64,
 }
 
 /// The task that writes a broker's backups every `remote.backup.interval.ms`, if they have changed. It ends at once on a
@@ -38,7 +42,8 @@ pub async fn run_backups(core: Core) {
     if core.config().remote_store.is_none() {
         return;
     }
-    let (mut backups, mut last_error) = (Backups { admin: RemoteAdmin::new(&core), written: BTreeMap::new() }, None);
+    let (mut backups, mut last_error) =
+        (Backups { admin: RemoteAdmin::new(&core), written: BTreeMap::new(), image_offset: -1 }, None);
     loop {
         let image = backups.admin.image();
         let interval = image.broker_values(&core.config().settings).number("remote.backup.interval.ms");
@@ -57,13 +62,26 @@ pub async fn run_backups(core: Core) {
             _ => {}
         }
         last_error = if is_ready { error } else { last_error };
-        core.io().sleep(delay).await;
+        let until = core.io().now() + delay;
+        while core.io().now() < until {
+            core.io().sleep_until(until.min(core.io().now() + METADATA_INTERVAL)).await;
+            let has_changed = backups.image_offset != backups.admin.image().offset && !core.has_stale_metadata();
+            if has_changed && is_ready && last_error.is_none() && backups.write_metadata().await.is_err() {
+                break;
+            }
+        }
     }
 }
 
 impl Backups {
+    /// The metadata comes last, because a restore takes it as a sign that the backup is complete.
     async fn write_all(&mut self) -> Result<(), ApiError> {
         self.admin.claim().await?;
+        self.write_offsets().await?;
+        self.write_metadata().await
+    }
+
+    async fn write_metadata(&mut self) -> Result<(), ApiError> {
         let (image, core) = (self.admin.image(), self.admin.core.clone());
         let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
         let directory = backup::metadata_directory(&image.cluster_id);
@@ -72,6 +90,13 @@ impl Backups {
         } else {
             self.written.remove(&directory);
         }
+        self.image_offset = image.offset;
+        Ok(())
+    }
+
+    async fn write_offsets(&mut self) -> Result<(), ApiError> {
+        let (image, core) = (self.admin.image(), self.admin.core.clone());
+        let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
         let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(()) };
         for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, it)| is_single_node || it.leader == own) {
             if let Some(offsets) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
@@ -93,6 +118,12 @@ impl Backups {
         let sealed = Bytes::from(seal(contents));
         let (_memory, version) = (self.admin.pool.reserve(2 * sealed.len()).await, (epoch, Checksum::of(&sealed)));
         if self.written.get(&directory) != Some(&version) {
+            self.admin.check_owner().await?;
+            if backup::is_restoring(&self.admin.client, &self.admin.image().cluster_id).await? {
+                return Err(invalid(
+                    "A restore has not finished. If it was interrupted, run `corelog remote restore` again.",
+                ));
+            }
             // A failed write may take effect.
             self.written.remove(&directory);
             backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
@@ -127,7 +158,9 @@ impl Backups {
                     metadata: it.metadata.as_deref().unwrap_or_default().to_owned(),
                 };
                 let offsets = topic.partitions.iter().filter(|it| it.committed_offset >= 0).map(offset).collect();
-                saved.entry(group.group_id.to_string()).or_default().insert(topic.name.to_string(), offsets);
+                if let Some(key) = self.admin.image().topic(&topic.name).map(|it| format!("{}/{}", it.name, it.id)) {
+                    saved.entry(group.group_id.to_string()).or_default().insert(key, offsets);
+                }
             }
         }
         Ok(Some(saved))

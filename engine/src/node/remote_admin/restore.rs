@@ -86,14 +86,25 @@ async fn metadata(admin: &RemoteAdmin, cluster_id: &str) -> Result<Option<(i64, 
     Ok(backup::read(&admin.client, &backup::metadata_directory(cluster_id)).await?)
 }
 
-/// The predecessor is the store's owner or, once this cluster has taken over, the last other cluster to write a backup.
+/// Returns the id of the cluster to restore: the store's owner, if that has saved its metadata, or else the last other
+/// cluster that has. An owner without a backup was lost early, or during its own restore. `backups` are the names of all
+/// backups.
+async fn predecessor(admin: &RemoteAdmin, backups: &[String]) -> Result<String, ApiError> {
+    let (own, owner) = (admin.image().cluster_id.clone(), other_owners(admin).await?.pop().map(|(id, _)| id));
+    let writer = |name: &String| match name.split('/').collect::<Vec<_>>()[..] {
+        [_, id, "metadata", _] if id != own => {
+            Some((owner.as_deref() == Some(id), backup::time_of(name)?, id.to_owned()))
+        }
+        _ => None,
+    };
+    backups.iter().filter_map(writer).max().map(|(.., id)| id).or(owner).ok_or_else(|| {
+        invalid("The remote store has nothing from another cluster. Check that --remote-store is the old cluster's.")
+    })
+}
+
 pub(super) async fn find_backup(admin: &RemoteAdmin) -> Result<Backup, ApiError> {
     let (names, image) = (admin.client.list_all(BACKUPS).await?, admin.image());
-    let others = names.iter().filter_map(|name| Some((backup::time_of(name)?, name.split('/').nth(1)?)));
-    let last_writer = others.filter(|(_, id)| *id != image.cluster_id).max().map(|(_, id)| id.to_owned());
-    let cluster_id = other_owners(admin).await?.pop().map(|(id, _)| id).or(last_writer).ok_or_else(|| {
-        invalid("The remote store has nothing from another cluster. Check that --remote-store is the old cluster's.")
-    })?;
+    let cluster_id = predecessor(admin, &names).await?;
     let (time_ms, saved) = metadata(admin, &cluster_id).await?.unzip();
     let (saved, offsets) = (saved.unwrap_or_default(), backup::offsets_directory(&cluster_id) + "/");
     let partition_of = |name: &String| name.strip_prefix(&offsets)?.split('/').next()?.parse().ok();
@@ -137,18 +148,32 @@ fn settings(saved: &SavedMetadata) -> Result<Vec<MetadataRecord>, ApiError> {
 pub(super) async fn take_over(admin: &RemoteAdmin, cluster_id: &str) -> Result<(), ApiError> {
     let (_, saved) = metadata(admin, cluster_id).await?.unwrap_or_default();
     let (owners, image) = (other_owners(admin).await?, admin.image());
-    if let Some((other, _)) = owners.iter().find(|(id, _)| id != cluster_id) {
-        return Err(invalid(format!("The remote store belongs to cluster {other}, not to {cluster_id}.")));
+    let backups = admin.client.list_all(BACKUPS).await?;
+    let expected = predecessor(admin, &backups).await?;
+    if expected != cluster_id {
+        return Err(invalid(format!("The remote store belongs to cluster {expected}, not to {cluster_id}.")));
+    }
+    // The settings may have been changed on purpose since a finished restore.
+    let has_taken_over =
+        owners.is_empty() && image.next_producer_id >= saved.next_producer_id.saturating_add(RESTORE_PRODUCER_ID_GAP);
+    if has_taken_over && !backup::is_restoring(&admin.client, &image.cluster_id).await? {
+        return Ok(admin.check_owner().await?);
     }
     if !owners.is_empty() && !image.remote.pointers.is_empty() {
         return Err(invalid("This cluster already has remote records. Restore into a new cluster."));
     }
     let mut records = settings(&saved)?;
     records.retain(|record| !matches!(record, MetadataRecord::Acl { .. }));
-    records.push(MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(RESTORE_PRODUCER_ID_GAP) });
+    // A cluster that was lost before its first backup has already used the ids after one gap.
+    let writers = backups.iter().filter_map(|name| name.split('/').nth(1));
+    let clusters: BTreeSet<&str> =
+        writers.chain(owners.iter().map(|(id, _)| id.as_str())).filter(|id| *id != image.cluster_id).collect();
+    let gap = RESTORE_PRODUCER_ID_GAP.saturating_mul(clusters.len() as i64);
+    records.push(MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(gap) });
     for id in &saved.purges {
         records.push(MetadataRecord::RemotePurge { topic_id: parse_id(id)?, is_done: false });
     }
+    admin.client.put_marker(cluster_id, &backup::restore_marker(&image.cluster_id)).await?;
     restore_records(admin, &records).await?;
     // With its marker in the store, this cluster stops the old one even if the deletions fail.
     let marker = match &image.remote.owner {
@@ -200,16 +225,18 @@ pub(super) async fn prepare(
     Ok(PreparedPartition { pointer, leader_epoch: manifest.leader_epoch, topic: Some(topic), problem })
 }
 
+/// Returns the topic's replication factor, which is lower than the saved one if there are too few brokers.
 pub(super) async fn create_topic(
     admin: &RemoteAdmin,
     saved: SavedTopic,
     pointers: Vec<(i32, RemotePointer, i32)>,
-) -> Result<(), ApiError> {
+) -> Result<usize, ApiError> {
     admin.check_owner().await?;
+    let replicas = saved.replication_factor.min(admin.image().brokers.len());
     let topic = NewTopic {
         name: saved.name,
         partitions: i32::try_from(saved.partitions).map_err(|_| invalid("The partition count is too large."))?,
-        replication_factor: saved.replication_factor.min(admin.image().brokers.len()) as i16,
+        replication_factor: replicas as i16,
         assignments: Vec::new(),
         configs: saved.configs.into_iter().map(|(name, value)| (name, Some(value))).collect(),
     };
@@ -217,6 +244,7 @@ pub(super) async fn create_topic(
     admin
         .submit(ControllerRequest::RestoreRemote(RemoteRestore::Topic { id: parse_id(&saved.id)?, topic, pointers }))
         .await
+        .map(|()| replicas)
 }
 
 /// Returns the saved offsets of the restored topics, each lowered to the end of its restored partition.
@@ -226,6 +254,14 @@ pub(super) async fn offsets(admin: &RemoteAdmin, cluster_id: &str, partition: i3
     let (_, mut groups): (i64, SavedOffsets) = backup::read(&admin.client, &directory).await?.unwrap_or_default();
     let image = admin.image();
     for topics in groups.values_mut() {
+        // A topic may have been replaced by another of the same name.
+        let by_name = |(key, offsets): (String, _)| match key.split_once('/') {
+            Some((name, id)) => {
+                image.topic(name).filter(|it| it.id.to_string() == id).map(|_| (name.to_owned(), offsets))
+            }
+            None => Some((key, offsets)),
+        };
+        *topics = std::mem::take(topics).into_iter().filter_map(by_name).collect();
         topics.retain(|name, offsets| {
             let Some(topic) = image.topic(name) else { return false };
             offsets.retain(|saved| image.has_partition(topic.id, saved.partition));
@@ -240,9 +276,15 @@ pub(super) async fn offsets(admin: &RemoteAdmin, cluster_id: &str, partition: i3
     Ok(groups)
 }
 
+/// Restores the ACLs and finishes the restore. Afterwards it does nothing, so that it cannot undo a revocation.
 pub(super) async fn acls(admin: &RemoteAdmin, cluster_id: &str) -> Result<(), ApiError> {
+    let own = admin.image().cluster_id.clone();
+    if !backup::is_restoring(&admin.client, &own).await? {
+        return Ok(());
+    }
     let (_, saved) = metadata(admin, cluster_id).await?.unwrap_or_default();
     let mut records = settings(&saved)?;
     records.retain(|record| matches!(record, MetadataRecord::Acl { .. }));
-    restore_records(admin, &records).await
+    restore_records(admin, &records).await?;
+    Ok(admin.client.delete(backup::restore_marker(&own)).await?)
 }

@@ -153,6 +153,14 @@ impl Fetcher {
         let bound = visible.min(committed_end);
         let max_bytes = left.min(from.max_bytes);
         loop {
+            if planted!(RemoteReadSkips) && log.borrow().is_remote(from.offset) {
+                let start = log.borrow().log_start_offset();
+                if let Ok(ReadOutcome::Batches(records)) =
+                    self.read_log_at_low_priority(&log, start, bound, max_bytes, true).await
+                {
+                    return ReadPart { records, ..frame };
+                }
+            }
             if log.borrow().is_remote(from.offset) {
                 let bounds = ReadBounds { offset: from.offset, end_offset: bound, max_bytes, at_least_one };
                 return self.read_remote(from.id, bounds, read_committed, frame);

@@ -104,7 +104,13 @@ impl Shard {
                 Err(error) => Err(io::Error::other(error.name())),
             },
             LogReset::Empty(start) => self.empty_log(log, start, LogState::default()).await,
+            LogReset::FromLeader { start, .. } if planted!(ResumesWithoutState) => {
+                self.empty_log(log, start, LogState::default()).await
+            }
             LogReset::FromLeader { leader, leader_epoch, start } => {
+                if planted!(ResetsBeforeStateLoads) {
+                    self.empty_log(log, start, LogState::default()).await?;
+                }
                 let reply = self.send_to_broker(
                     leader,
                     id,

@@ -288,7 +288,8 @@ impl MaxDiskEnforcer {
             }
             let segments = state.segments().iter().filter(|segment| segment.sealed && segment.size > 0);
             // A tiered log only evicts. That loses nothing, so it comes before any deletion (TS11).
-            let max_end = if state.is_tiered() { state.evictable_end() } else { i64::MAX };
+            let max_end =
+                if state.is_tiered() && !planted!(MaxDiskDeletesTiered) { state.evictable_end() } else { i64::MAX };
             let segments = segments.filter(|segment| segment.end_offset <= max_end);
             found.extend(segments.filter(|segment| segment.end_offset > state.pending_start_offset()).map(|segment| {
                 Candidate {
@@ -314,7 +315,7 @@ impl MaxDiskEnforcer {
             if state.is_deleted() || end_offset <= state.pending_start_offset() || end_offset > state.committed_end() {
                 continue;
             }
-            if state.is_tiered() && end_offset > state.evictable_end() {
+            if state.is_tiered() && end_offset > state.evictable_end() && !planted!(MaxDiskDeletesTiered) {
                 continue;
             }
             if !state.is_tiered() {

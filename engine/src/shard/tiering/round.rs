@@ -18,6 +18,7 @@ use crate::log::maintenance::log_state::LogState;
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
+use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
 use crate::metadata::remote::{ObjectSummary, RemotePointer};
 use crate::remote::manifest::{Entry, FORMAT_VERSION, Manifest};
@@ -66,6 +67,10 @@ fn as_unit(object: ObjectSummary) -> RetentionUnit {
     RetentionUnit { bytes, received_ms: i64::from(received_s) * 1000, max_timestamp, end_offset: end }
 }
 
+fn manifest_name(id: PartitionId, pointer: &RemotePointer) -> Option<String> {
+    (pointer.manifest_bytes > 0).then(|| RoundId { sequence: pointer.sequence, nonce: pointer.nonce }.manifest(id))
+}
+
 impl Leadership {
     fn is_leader(&self) -> bool {
         self.context.leads_in(self.id) == Some(self.epoch) && !self.context.is_shutting_down()
@@ -90,6 +95,13 @@ impl Leadership {
         let (pointer, log) = (self.remote.pointer(self.id), self.log.borrow());
         let bytes = pointer.bytes + log.local_only_bytes();
         log.has_remote_records() && log.total_retention().allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
+    }
+
+    /// Returns true if no timestamp in the remote tier would keep retention from deleting its record.
+    pub(super) fn have_timestamps_expired(&self, now_ms: Option<i64>) -> bool {
+        let RemotePointer { max_timestamp, end: end_offset, .. } = self.remote.pointer(self.id);
+        let (all, log) = (RetentionUnit { bytes: 0, received_ms: 0, max_timestamp, end_offset }, self.log.borrow());
+        !log.has_remote_records() || log.total_retention().allows_deleting(&all, 0, now_ms)
     }
 
     /// Raises the log start offset past the objects that the topic's total retention no longer keeps (TS12).
@@ -145,19 +157,30 @@ impl Leadership {
             ..manifest
         };
         let (next, mut dropped) = writer.finish(&remote.catalog, manifest).await?;
+        dropped.extend(manifest_name(id, &pointer));
+        if planted!(EvictsBeforeCommit) {
+            let range = RemoteRange { end: next.end, end_epoch: next.end_epoch, ..self.log.borrow().remote() };
+            self.log.borrow_mut().set_remote(range);
+        }
+        if planted!(DeletesBeforeCommit) {
+            self.delete(dropped.clone()).await?;
+        }
         // In this order, a mount that was missing during a PUT fails one of the two checks.
         remote.check_owner().await?;
         writer.read_back().await?;
         let commit = RemoteChange::Pointer(id, self.epoch, PointerChange::Commit(next));
+        if planted!(DeletesAfterCommitTimeout) {
+            remote.request(commit.clone());
+            self.context.io.sleep(Duration::from_secs(1)).await;
+            if round.is_current() {
+                return self.delete(manifest_name(id, &next).into_iter().collect()).await;
+            }
+        }
         remote.request_until(commit, || (!round.is_current()).then_some(())).await;
         let applied = remote.pointer(id);
         if (applied.sequence, applied.nonce) != (next.sequence, next.nonce) {
             return Err(RoundError::Obsolete);
         }
-        dropped.extend(
-            (pointer.manifest_bytes > 0)
-                .then(|| RoundId { sequence: pointer.sequence, nonce: pointer.nonce }.manifest(id)),
-        );
         self.delete(dropped).await
     }
 
@@ -166,7 +189,7 @@ impl Leadership {
         let (log, mut bytes) = (self.log.borrow(), 0);
         let waiting =
             log.segments().iter().filter(|it| it.end_offset > log.upload_start() && log.uploadable_bytes() > 0);
-        let stable = log.last_stable_offset();
+        let stable = log.uploadable_end();
         let fits = |segment: &&Segment| {
             let has_space = bytes < MAX_ROUND_BYTES;
             bytes += segment.size;
@@ -209,11 +232,15 @@ impl Leadership {
         let state = LogState::at(io, opened, log, object.end()).await;
         check()?;
         let received_s = if segment.received_s == 0 { io.wall_clock_s() } else { segment.received_s };
-        writer.end_object(object, aborted?, &state?, received_s).await.map(Some)
+        let mut aborted = aborted?;
+        if planted!(AbortedByOwnMarkers) {
+            aborted.retain(|it| it.last_offset < object.end());
+        }
+        writer.end_object(object, aborted, &state?, received_s).await.map(Some)
     }
 
-    /// Deletes the partition's objects that no commit can name any more (TS13). Returns true if others remain that only
-    /// the next commit decides on.
+    /// Deletes the partition's objects that no commit can name any more (TS13). Returns true if the store needs
+    /// another commit, because objects remain that only the next commit decides on or the manifest's start is outdated.
     ///
     /// Freezes the partition instead if the store has a commit that the metadata has forgotten (TS25).
     pub(super) async fn sweep(&self) -> Result<bool, RoundError> {
@@ -235,13 +262,15 @@ impl Leadership {
         }
         let manifest = remote.catalog.manifest(id, &pointer).await?;
         let mut named: BTreeSet<String> = manifest.entries().flat_map(|entry| entry.names(id)).collect();
-        named.insert(RoundId { sequence: pointer.sequence, nonce: pointer.nonce }.manifest(id));
+        named.extend(manifest_name(id, &pointer));
         for page in &manifest.pages {
             named.extend(remote.catalog.page(id, page).await?.iter().flat_map(|object| object.names(id)));
         }
-        let is_decided = |name: &str| names::parse(name).is_some_and(|(sequence, _)| sequence <= pointer.sequence);
+        let decided = pointer.sequence + u64::from(planted!(SweepsNextCommit));
+        let is_decided = |name: &str| names::parse(name).is_some_and(|(sequence, _)| sequence <= decided);
         listed.retain(|name| is_decided(name) && !named.contains(name));
-        self.delete(listed).await.map(|()| has_undecided)
+        let is_outdated = pointer.has_records() && manifest.start < pointer.start;
+        self.delete(listed).await.map(|()| has_undecided || is_outdated)
     }
 
     async fn freeze(&self, pointer: &RemotePointer) -> Result<bool, RoundError> {
@@ -255,9 +284,16 @@ impl Leadership {
 
     async fn delete(&self, names: Vec<String>) -> Result<(), RoundError> {
         for name in names {
-            if self.remote.pointer(self.id).is_frozen {
+            let pointer = self.remote.pointer(self.id);
+            // A deleted topic has no pointer, and its purge deletes the objects.
+            if pointer.is_frozen || !self.context.image.borrow().topics.contains_key(&self.id.topic_id) {
                 return Err(RoundError::Obsolete);
             }
+            let is_decided = names::parse(&name).is_some_and(|(sequence, _)| sequence <= pointer.sequence);
+            assert!(
+                is_decided && manifest_name(self.id, &pointer).is_none_or(|current| current != name),
+                "tiered storage TS13: {name} must not be deleted while the pointer is {pointer:?}"
+            );
             self.remote.client.delete(name).await?;
         }
         Ok(())

@@ -29,6 +29,8 @@ const MAX_PASS_INTERVAL: Duration = Duration::from_secs(2);
 /// A round starts before the task interval is over if this much waits.
 const URGENT_BYTES: u64 = 1 << 30;
 const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
+/// A partition that this broker begins to lead this soon after its start is swept at once.
+const STARTUP_PERIOD: Duration = Duration::from_mins(10);
 /// An upper bound on the size of a transaction marker.
 const MARKER_BYTES: usize = 128;
 const FROZEN: &str = "it is frozen, because the store may be newer than the metadata; run `corelog remote adopt`";
@@ -44,8 +46,11 @@ struct Schedule {
     next_sweep: Instant,
     /// True once a sweep has succeeded. No round starts before that.
     is_swept: bool,
-    /// True if the last sweep found objects of an abandoned round, which can be deleted after the next commit.
-    has_undecided: bool,
+    /// True if a round is due even without a segment to upload: to let a sweep delete the objects of an abandoned round,
+    /// or to write a raised log start offset into the manifest, where a restore finds it.
+    needs_commit: bool,
+    /// The pointer's start at the last pass.
+    start: i64,
     /// The reason why the last job failed, or that the partition is frozen. It has been logged.
     stall_reason: Option<String>,
 }
@@ -61,6 +66,7 @@ pub(crate) struct Uploader {
     schedules: RefCell<BTreeMap<PartitionId, Schedule>>,
     queue: RefCell<VecDeque<Leadership>>,
     workers: Cell<usize>,
+    started: Instant,
 }
 
 impl Uploader {
@@ -81,6 +87,7 @@ impl Uploader {
             schedules: RefCell::default(),
             queue: RefCell::default(),
             workers: Cell::new(0),
+            started: context.io.now(),
         }
     }
 
@@ -97,11 +104,15 @@ impl Uploader {
             self.remote.reader.expire();
             let now_ms = self.context.steady_clock.trusted_now_ms(io);
             let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
-            let (mut lag_bytes, mut bytes) = (0, 0);
+            let (mut lag_bytes, mut bytes, mut oldest_s) = (0, 0, u32::MAX);
             for id in ids {
                 yield_budget.spend(1).await;
                 let Some(leadership) = self.leadership(id) else { continue };
-                lag_bytes += leadership.log.borrow().uploadable_bytes();
+                for segment in leadership.log.borrow().uploadable_segments() {
+                    lag_bytes += segment.size;
+                    // A receive time of 0 is unknown.
+                    oldest_s = if segment.received_s == 0 { oldest_s } else { oldest_s.min(segment.received_s) };
+                }
                 bytes += self.remote.pointer(id).bytes;
                 self.check(leadership, interval, now_ms);
             }
@@ -110,6 +121,7 @@ impl Uploader {
             stats.stalled_partitions.set(schedules.values().filter(|it| it.stall_reason.is_some()).count() as i64);
             self.schedules.replace(schedules);
             stats.lag_bytes.set(lag_bytes as i64);
+            stats.lag_seconds.set(io.wall_clock_s().saturating_sub(oldest_s).into());
             stats.bytes.set(bytes as i64);
             while self.workers.get() < max_workers.min(self.queue.borrow().len()) {
                 self.workers.update(|count| count + 1);
@@ -189,8 +201,10 @@ impl Uploader {
         let (Leadership { id, epoch, log, .. }, now) = (&leadership, self.context.io.now());
         let (pointer, is_tiered) = (self.remote.pointer(*id), log.borrow().is_tiered());
         if is_tiered {
+            // Deleting a local segment also deletes the objects below it, whose records may have later timestamps.
+            let expiry_ms = now_ms.filter(|_| leadership.have_timestamps_expired(now_ms));
             let mut state = log.borrow_mut();
-            if let Some(start) = state.retention_start_offset(now_ms).filter(|start| *start > pointer.start) {
+            if let Some(start) = state.retention_start_offset(expiry_ms).filter(|start| *start > pointer.start) {
                 self.remote.request(RemoteChange::Pointer(*id, *epoch, PointerChange::RaiseStart(start)));
             }
             if now_ms.is_some_and(|now_ms| state.request_roll_if_old(now_ms)) || state.needs_checkpoint() {
@@ -204,10 +218,21 @@ impl Uploader {
             return;
         }
         if is_new || schedule.term != term {
-            // Sweeps are spread over the day, except those that delete the objects of a tier that was switched off.
+            // Sweeps are spread over the day, except those that delete the objects of a tier that was switched off, and
+            // those that may find that the cluster has been started on old copies of its disks.
             let is_emptied = pointer.sequence > 0 && pointer.manifest_bytes == 0;
-            let delay = if is_emptied { 0 } else { self.context.io.random_u64() % SWEEP_INTERVAL.as_secs() };
-            *schedule = Schedule { term, next_sweep: now + Duration::from_secs(delay), ..Schedule::default() };
+            let is_starting = is_new && now.since(self.started) < STARTUP_PERIOD;
+            let delay =
+                if is_emptied || is_starting { 0 } else { self.context.io.random_u64() % SWEEP_INTERVAL.as_secs() };
+            *schedule = Schedule {
+                term,
+                next_sweep: now + Duration::from_secs(delay),
+                start: pointer.start,
+                ..Schedule::default()
+            };
+        }
+        if std::mem::replace(&mut schedule.start, pointer.start) < pointer.start {
+            schedule.needs_commit |= pointer.has_records() && pointer.oldest.end > pointer.start;
         }
         let has_lost_markers = self.context.partitions.borrow().get(id).is_some_and(|it| it.has_lost_markers());
         if pointer.is_frozen && schedule.stall_reason.as_deref() != Some(FROZEN) {
@@ -223,7 +248,7 @@ impl Uploader {
         let has_work = || {
             now >= schedule.next_sweep
                 || is_tiered
-                    && (schedule.has_undecided || leadership.needs_round() || leadership.is_retention_due(now_ms))
+                    && (schedule.needs_commit || leadership.needs_round() || leadership.is_retention_due(now_ms))
         };
         if has_lost_markers || is_due && !pointer.is_frozen && has_work() {
             (schedule.is_busy, schedule.next_job) = (true, now + interval);
@@ -275,10 +300,10 @@ impl Uploader {
         if self.update(id, |schedule| !schedule.is_swept || io.now() >= schedule.next_sweep) {
             self.sweep(leadership).await?;
         }
-        let has_undecided = self.update(id, |schedule| schedule.has_undecided);
-        if leadership.needs_round() || has_undecided && leadership.log.borrow().is_tiered() {
+        let needs_commit = self.update(id, |schedule| schedule.needs_commit);
+        if leadership.needs_round() || needs_commit && leadership.log.borrow().is_tiered() {
             let result = leadership.run_round().await;
-            if result.is_err() || has_undecided {
+            if result.is_err() || needs_commit {
                 self.update(id, |schedule| schedule.next_sweep = io.now());
             }
             result?;
@@ -287,10 +312,10 @@ impl Uploader {
     }
 
     async fn sweep(&self, leadership: &Leadership) -> Result<(), RoundError> {
-        let has_undecided = leadership.sweep().await?;
+        let needs_commit = leadership.sweep().await?;
         let next_sweep = self.context.io.now() + SWEEP_INTERVAL;
         self.update(leadership.id, |it| {
-            (it.is_swept, it.has_undecided, it.next_sweep) = (true, has_undecided, next_sweep)
+            (it.is_swept, it.needs_commit, it.next_sweep) = (true, needs_commit, next_sweep)
         });
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::cli::connect::ConnectArgs;
 /// How long the group coordinators of a new cluster may take to start.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+const RETENTION_CONFIGS: [&str; 2] = ["retention.ms", "retention.bytes"];
 
 struct Restore {
     admin: Admin,
@@ -104,9 +105,27 @@ impl Restore {
             pointers.retain(|_| topic.is_tiered());
             topic.partitions =
                 pointers.iter().map(|(index, ..)| *index as usize + 1).fold(topic.partitions, usize::max);
-            let name = topic.name.clone();
-            match self.admin.remote::<()>(&RemoteRequest::RestoreTopic(topic, pointers)) {
-                Ok(()) => restored += 1,
+            let (name, saved) = (topic.name.clone(), saved.get(id));
+            for key in RETENTION_CONFIGS {
+                if let Some((saved, value)) = saved.zip(topic.configs.get(key))
+                    && saved.configs.get(key) != Some(value)
+                {
+                    self.problems.push(format!(
+                        "Topic {name}: the backup and the manifests disagree on {key}, so it is set to {value}. Check it."
+                    ));
+                }
+            }
+            match self.admin.remote::<usize>(&RemoteRequest::RestoreTopic(topic, pointers)) {
+                Ok(replicas) => {
+                    restored += 1;
+                    if let Some(saved) = saved.filter(|saved| saved.replication_factor > replicas) {
+                        self.problems.push(format!(
+                            "Topic {name} has {replicas} of its {} replicas, because there are too few brokers. Reassign it \
+                             when all have started.",
+                            saved.replication_factor
+                        ));
+                    }
+                }
                 Err(error) => self.problems.push(format!("Topic {name} with the id {id} was not restored: {error}")),
             }
         }
@@ -177,9 +196,45 @@ impl Restore {
     }
 }
 
-/// Combines the description of a topic so far with that in one more manifest. Either may be the newer one.
+/// Combines the description of a topic so far with that in one more manifest. Either may be the newer one, so the
+/// longer retention wins.
 fn merge(known: Option<SavedTopic>, of_manifest: Option<SavedTopic>) -> Option<SavedTopic> {
     let (Some(known), Some(other)) = (&known, &of_manifest) else { return known.or(of_manifest) };
-    let configs = if known.is_tiered() { &known.configs } else { &other.configs }.clone();
+    let mut configs = if known.is_tiered() { &known.configs } else { &other.configs }.clone();
+    for key in RETENTION_CONFIGS.into_iter().filter(|key| known.configs.get(*key) != other.configs.get(*key)) {
+        // A missing config stands for the broker's, which may be unlimited.
+        let limit = |topic: &SavedTopic| topic.configs.get(key)?.parse::<u64>().ok();
+        let longer = limit(known).zip(limit(other)).map_or("-1".to_owned(), |(one, two)| one.max(two).to_string());
+        configs.insert(key.to_owned(), longer);
+        // Without uploads, the local retention must equal the total.
+        if configs.get("remote.log.copy.disable").is_some_and(|it| it.eq_ignore_ascii_case("true")) {
+            configs.remove(&format!("local.{key}"));
+        }
+    }
     Some(SavedTopic { partitions: known.partitions.max(other.partitions), configs, ..known.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longer_retention_is_restored() {
+        let topic = |retention: Option<&str>| {
+            let configs =
+                [("remote.storage.enable", "true")].into_iter().chain(retention.map(|it| ("retention.ms", it)));
+            let configs = configs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            Some(SavedTopic { name: "t".into(), id: String::new(), partitions: 1, replication_factor: 1, configs })
+        };
+        let cases = [
+            (Some("9"), Some("15"), Some("15")),
+            (Some("9"), Some("-1"), Some("-1")),
+            (Some("9"), None, Some("-1")),
+            (None, None, None),
+        ];
+        for (one, two, expected) in cases {
+            assert_eq!(merge(topic(one), topic(two)), topic(expected));
+            assert_eq!(merge(topic(two), topic(one)), topic(expected));
+        }
+    }
 }

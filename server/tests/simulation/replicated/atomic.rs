@@ -79,9 +79,9 @@ impl Writer {
         self.coordinator
     }
 
-    /// Commits the open transaction. Requires that no faults are active.
-    pub(super) async fn commit(mut self) {
-        self.retry(async |it| it.end(true).await).await.expect("the transaction commits");
+    /// Commits or aborts the open transaction. Requires that no faults are active.
+    pub(super) async fn finish(mut self, committed: bool) {
+        self.retry(async |it| it.end(committed).await).await.expect("the transaction ends");
     }
 
     async fn init_producer_id(&mut self) -> Result<(), ConnectionLost> {

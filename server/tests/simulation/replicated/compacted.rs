@@ -112,7 +112,7 @@ pub(crate) fn miss_a_commit_marker() {
             world.block_on(cluster.clients, move |io| Writer::new(shared.router(io, 0), Topic::Keyed, 0).leave_open());
         client.kill(&cluster.brokers()[2]);
         world.run_for(ms(3_000));
-        world.block_on(cluster.clients, move |_| writer.commit());
+        world.block_on(cluster.clients, move |_| writer.finish(true));
         client.produce(vec![(KEY, Some(1))]);
         [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
         nemesis.start_all();

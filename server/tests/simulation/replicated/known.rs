@@ -19,10 +19,6 @@ pub(super) enum Topic {
 }
 
 impl Topic {
-    pub(super) fn is_compacted(self) -> bool {
-        matches!(self, Topic::Keyed | Topic::Risky)
-    }
-
     pub(super) fn name(self) -> &'static str {
         ["kept", "keyed", "short", "atomic", "risky"][self as usize]
     }

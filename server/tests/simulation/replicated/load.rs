@@ -19,6 +19,9 @@ use engine::protocol::messages::delete_records::{
 use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
 use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use engine::protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use engine::protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
@@ -29,6 +32,7 @@ use engine::record::{BatchBuilder, BatchView, Scratch, batches};
 
 use super::known::{ClientHistory, Record, Topic, TopicPartition};
 use super::router::Router;
+use super::scripted::TOPIC_RESOURCE;
 use super::sharing::{self, Deliveries};
 use super::{atomic, ms, voters};
 use crate::clients::error;
@@ -50,7 +54,7 @@ pub(super) struct Clients {
     /// The (minimum, maximum) replication factor of a partition.
     pub replication_factors: (u64, u64),
     pub min_insync: Cell<u64>,
-    /// Whether the topics that are not compacted are created with tiered storage.
+    /// Whether the topics are created with tiered storage, except [`Topic::Keyed`].
     pub is_tiered: Cell<bool>,
     pause_ms: u64,
     /// Whether a disk may be lost or restored from an older copy.
@@ -75,6 +79,7 @@ impl Clients {
         replication_factors: (u64, u64),
         rng: &mut TestRng,
     ) -> Rc<Clients> {
+        let brokers = addresses.len() as u64;
         Rc::new(Clients {
             seed,
             members: Shared::new(seed, CoordinatorLoad::default(), addresses.clone()),
@@ -82,10 +87,10 @@ impl Clients {
             topics: topics.to_vec(),
             replication_factors,
             is_tiered: Cell::new(false),
-            min_insync: Cell::new(rng.between(1, 2)),
+            min_insync: Cell::new(rng.between(1, 2).min(brokers)),
             pause_ms: *rng.pick(&[100, 400]),
             loses_disks: replication_factors.0 > 1 && rng.one_in(2),
-            changes_voters: !rng.one_in(3),
+            changes_voters: !rng.one_in(3) && brokers > 1,
             runs_admin: Cell::new(true),
             voter_changes: Cell::new(0),
             known: RefCell::default(),
@@ -99,7 +104,7 @@ impl Clients {
         Router::new(io.clone(), self.addresses.clone(), TestRng::new(self.seed ^ io.now().0, name))
     }
 
-    fn partition_ids(&self) -> Vec<TopicPartition> {
+    pub(super) fn partition_ids(&self) -> Vec<TopicPartition> {
         self.topics.iter().flat_map(|topic| (0..PARTITIONS).map(|index| (*topic, index))).collect()
     }
 
@@ -156,6 +161,10 @@ impl Clients {
         if self.is_tiered.get() { 4 * time } else { time }
     }
 
+    fn is_compacted(&self, topic: Topic) -> bool {
+        topic == Topic::Keyed || topic == Topic::Risky && !self.is_tiered.get()
+    }
+
     pub(super) async fn pause(&self, router: &mut Router) {
         router.io.sleep(ms(router.rng.below(self.pause_ms))).await;
     }
@@ -165,6 +174,7 @@ impl Clients {
             "keyed" => {
                 &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "200")]
             }
+            "risky" if self.is_tiered.get() => &[("unclean.leader.election.enable", "true")],
             "risky" => &[
                 ("cleanup.policy", "compact"),
                 ("min.cleanable.dirty.ratio", "0.01"),
@@ -181,7 +191,11 @@ impl Clients {
             ("retention.ms", "-1"),
             ("message.timestamp.after.max.ms", "999999999999"),
         ];
-        let tiered = [("remote.storage.enable", "true"), ("local.retention.bytes", "1")];
+        let tiered = [
+            ("remote.storage.enable", "true"),
+            ("local.retention.bytes", "1"),
+            ("remote.log.delete.on.disable", "true"),
+        ];
         let tiered =
             tiered.iter().filter(|_| self.is_tiered.get() && !topic_configs.contains(&("cleanup.policy", "compact")));
         let config = |(name, value): &(&'static str, &str)| CreatableTopicConfig {
@@ -270,7 +284,7 @@ async fn produce(clients: Rc<Clients>, mut router: Router, partition_id: TopicPa
             let mut record = |n| {
                 (
                     n / 8 + rng.below(40),
-                    Some((number << 32) + n).filter(|_| !partition_id.0.is_compacted() || !rng.one_in(3)),
+                    Some((number << 32) + n).filter(|_| !clients.is_compacted(partition_id.0) || !rng.one_in(3)),
                 )
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
@@ -390,7 +404,7 @@ async fn fetch(
             "{partition_id:?} served a corrupt or uncommitted batch"
         );
         assert!(
-            batch.base_offset() <= fetched.next || partition_id.0.is_compacted(),
+            batch.base_offset() <= fetched.next || clients.is_compacted(partition_id.0),
             "{partition_id:?} has a gap at {}",
             fetched.next
         );
@@ -433,7 +447,7 @@ pub(super) async fn last_stable_offset(
     list_offset(router, partition_id, -1, 1).await
 }
 
-async fn list_offset(
+pub(super) async fn list_offset(
     router: &mut Router,
     partition_id: TopicPartition,
     timestamp: i64,
@@ -446,7 +460,7 @@ async fn list_offset(
         topics: vec![ListOffsetsTopic { name: partition_id.0.name().into(), partitions }],
         ..Default::default()
     };
-    let reply = router.request(router.partition(partition_id)?.leader, request, 7).await?;
+    let reply = router.request(router.partition(partition_id)?.leader, request, 8).await?;
     Some(reply.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset)
         .filter(|offset| *offset >= 0)
         .ok_or(ConnectionLost)
@@ -516,6 +530,20 @@ pub(super) async fn reassign(
     router.request_any(AlterPartitionReassignmentsRequest { topics, ..Default::default() }, 1).await.map(drop)
 }
 
+pub(super) async fn set_config(
+    router: &mut Router,
+    resource_type: i8,
+    resource: &'static str,
+    name: &'static str,
+    value: &'static str,
+) -> Result<(), ConnectionLost> {
+    let configs = vec![AlterableConfig { name: name.into(), config_operation: 0, value: Some(value.into()) }];
+    let resources = vec![AlterConfigsResource { resource_type, resource_name: resource.into(), configs }];
+    let reply = router.request_any(IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await?;
+    let reported: IncrementalAlterConfigsResponse<'_> = reply.message();
+    (reported.responses[0].error_code == 0).then_some(()).ok_or(ConnectionLost)
+}
+
 pub(super) async fn elect_preferred(router: &mut Router) -> Result<(), ConnectionLost> {
     router
         .request_any(ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 }, 2)
@@ -529,6 +557,10 @@ async fn run_admin(clients: Rc<Clients>, mut router: Router) {
         router.io.sleep(ms(router.rng.below(2_000))).await;
         let partition_id = *router.rng.pick(&clients.partition_ids());
         let done = match router.rng.below(8) {
+            _ if clients.is_tiered.get() && router.rng.one_in(8) => {
+                let is_enabled = *router.rng.pick(&["true", "true", "false"]);
+                set_config(&mut router, TOPIC_RESOURCE, Topic::Short.name(), "remote.storage.enable", is_enabled).await
+            }
             0..=2 => {
                 let (mut replicas, factor) =
                     (Vec::new(), router.rng.between(clients.replication_factors.0, clients.replication_factors.1));
@@ -601,6 +633,9 @@ pub(super) async fn sweep(clients: Rc<Clients>, io: Io, round: u64) {
                 break read;
             }
         };
+        if partition_id.0 == Topic::Risky && clients.is_tiered.get() {
+            assert_eq!(start, 0, "{partition_id:?} has lost uploaded records on broker {replica}");
+        }
         match partition_id.0 {
             Topic::Atomic => committed.push(found),
             _ => clients.known.borrow_mut().check_replica(partition_id, replica, start, &found),
@@ -609,7 +644,7 @@ pub(super) async fn sweep(clients: Rc<Clients>, io: Io, round: u64) {
     atomic::check_atomicity(&clients.known.borrow(), &committed);
 }
 
-async fn read_all(
+pub(super) async fn read_all(
     clients: &Clients,
     router: &mut Router,
     partition_id: TopicPartition,

@@ -3,9 +3,6 @@
 use std::rc::Rc;
 
 use engine::io::sim::CrashKind;
-use engine::protocol::messages::incremental_alter_configs::{
-    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
-};
 
 use super::known::{Record, TopicPartition};
 use super::load::{self, Clients};
@@ -25,18 +22,21 @@ pub(super) struct ScenarioClient<'a> {
 
 impl ScenarioClient<'_> {
     /// Retries `act` until it succeeds. Panics after 60 s of virtual time.
-    pub(super) fn retry(
+    pub(super) fn retry<T: 'static>(
         &self,
-        act: impl AsyncFn(&Clients, &mut Router, TopicPartition) -> Result<(), ConnectionLost> + 'static,
-    ) {
+        act: impl AsyncFn(&Clients, &mut Router, TopicPartition) -> Result<T, ConnectionLost> + 'static,
+    ) -> T {
         let (clients, partition_id) = (self.clients.clone(), self.partition_id);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
-            while act(&clients, &mut router, partition_id).await.is_err() {
+            loop {
+                if let Ok(result) = act(&clients, &mut router, partition_id).await {
+                    return result;
+                }
                 assert!(io.now() < deadline, "retries timed out: {:?}", router.partition(partition_id));
                 router.back_off().await;
             }
-        });
+        })
     }
 
     pub(super) fn produce(&self, records: Vec<Record>) {
@@ -67,14 +67,7 @@ impl ScenarioClient<'_> {
         name: &'static str,
         value: &'static str,
     ) {
-        self.retry(async move |_, router, _| {
-            let configs = vec![AlterableConfig { name: name.into(), config_operation: 0, value: Some(value.into()) }];
-            let resources = vec![AlterConfigsResource { resource_type, resource_name: resource.into(), configs }];
-            let reply =
-                router.request_any(IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await?;
-            let reported: IncrementalAlterConfigsResponse<'_> = reply.message();
-            (reported.responses[0].error_code == 0).then_some(()).ok_or(ConnectionLost)
-        });
+        self.retry(async move |_, router, _| load::set_config(router, resource_type, resource, name, value).await);
     }
 
     /// Requests a reassignment and a preferred leader election without waiting for them to finish.

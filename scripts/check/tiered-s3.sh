@@ -5,9 +5,5 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/python-client.sh"
-if ! command -v minio >/dev/null; then
-  prefix=${XDG_CACHE_HOME:-$HOME/.cache}/corelog-minio
-  [ -x "$prefix/bin/minio" ] || micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge minio-server
-  PATH=$PATH:$prefix/bin
-fi
+source "$ROOT/scripts/lib/minio.sh"
 exec "$PYTHON" "$ROOT/scripts/check/tiered-s3.py" "${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog}"

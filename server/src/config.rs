@@ -26,6 +26,7 @@ use self::environment::Environment;
 use crate::cores::parse_cores;
 use crate::logging::{LogFormat, LogLevels, LogSettings};
 use crate::remote_store::{Location, RemoteConfig};
+use crate::security::jaas;
 use crate::security::listener::ListenerConfig;
 use crate::security::node::SecurityConfig;
 use crate::security::stores::read_file;
@@ -158,12 +159,12 @@ pub struct Serve {
     /// Set a Kafka broker config, such as num.partitions=8. May be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// PEM file with this node's private key and certificate chain, reloaded when it changes. To use it between nodes
-    /// too, include the DNS name corelog-node in the certificate and set --tls-ca
+    /// PEM, PKCS#12 or JKS file with this node's private key and certificate chain, reloaded when it changes. To use it
+    /// between nodes too, include the DNS name corelog-node in the certificate and set --tls-ca
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// PEM file with the CA certificates used to verify clients and nodes. When set, SSL listeners require a client
-    /// certificate by default
+    /// PEM, PKCS#12 or JKS file with the CA certificates used to verify clients and nodes. When set, SSL listeners
+    /// require a client certificate by default
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// File with a shared secret of at least 32 bytes, identical on all nodes. Nodes then authenticate each other with
@@ -193,6 +194,9 @@ pub struct Serve {
     /// The flags that are set as environment variables.
     #[arg(skip)]
     environment: Environment,
+    /// The JAAS file that `KAFKA_OPTS` names.
+    #[arg(skip)]
+    jaas_file: Option<PathBuf>,
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
     #[arg(skip)]
     retries_dns: bool,
@@ -340,7 +344,7 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
 }
 
 impl Serve {
-    /// Adds the `CORELOG_*` variables among `variables`.
+    /// Adds the `CORELOG_*` variables among `variables`, and the JAAS file in `KAFKA_OPTS`.
     ///
     /// # Errors
     /// If a value is not UTF-8, or `CORELOG_ACCEPT_LOSS` is not a boolean.
@@ -348,6 +352,9 @@ impl Serve {
         mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Serve, String> {
+        let variables = Vec::from_iter(variables);
+        let kafka_opts = variables.iter().find(|(name, _)| name == "KAFKA_OPTS");
+        self.jaas_file = kafka_opts.and_then(|(_, options)| jaas::file_in_options(&options.to_string_lossy()));
         self.environment = Environment::new(variables)?;
         fill(&mut self.config, self.environment.flags.get("config").map(PathBuf::from));
         self.accept_loss |= parse_switch("accept-loss", self.environment.flags.get("accept-loss"))?;
@@ -445,6 +452,7 @@ impl Serve {
                 wants_secure_nodes: self.wants_secure_nodes,
                 scram_users: self.scram_users,
                 metrics_auth: self.metrics_auth,
+                jaas_file: self.jaas_file,
             },
             audit_log: self.audit_log,
             cluster,

@@ -4,10 +4,11 @@
 
 use std::sync::LazyLock;
 
+use corelog::security::jaas::{JaasSources, LoginModule};
 use corelog::security::principal::MappingRules;
 use corelog::security::sasl::{Exchange, Sasl, SaslContext, SaslStep};
-use corelog::security::scope::{Scope, jaas_options};
-use corelog::security::stores::Stores;
+use corelog::security::scope::Scope;
+use corelog::security::stores::{Store, Stores};
 use corelog::security::tls::CertificateInfo;
 use engine::metadata::image::MetadataImage;
 use libfuzzer_sys::fuzz_target;
@@ -17,9 +18,11 @@ static SASL: LazyLock<Sasl> = LazyLock::new(|| {
         ("sasl.enabled.mechanisms", "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER"),
         ("sasl.jaas.config", "PlainLoginModule required user_a=b;"),
         ("sasl.oauthbearer.jwks.endpoint.url", "https://never.invalid/"),
+        ("sasl.oauthbearer.allow.unverified.audience", "true"),
+        ("sasl.oauthbearer.allow.unverified.issuer", "true"),
     ];
-    Sasl::new(&Scope::global(&configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into()))
-        .expect("the SASL configuration must be valid")
+    let configs = configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    Sasl::new(&Scope::global(&configs), JaasSources::default()).expect("the SASL configuration must be valid")
 });
 
 // The first byte selects the parser. A newline separates multiple inputs.
@@ -33,14 +36,11 @@ fuzz_target!(|data: &[u8]| {
             drop(SASL.validator.as_ref().expect("OAUTHBEARER must have a token validator").jwks.load(first.as_bytes()));
             exchange(Exchange::Started(SASL.mechanisms[3].0), second.as_bytes());
         }
-        5 => drop(jaas_options(&text)),
+        5 => drop(LoginModule::parse(&text)),
         6 if first.len() < 200 => drop(MappingRules::parse(first).map(|rules| rules.user(second))),
         7 => drop(CertificateInfo::parse(&data.into())),
         8 => drop(corelog::config::properties::parse(data)),
-        _ => {
-            let configs = [("ssl.keystore.key".to_owned(), text.to_string())].into();
-            drop(Stores::read(&Scope::global(&configs)).map(|stores| (stores.chain(), stores.key())));
-        }
+        _ => drop(Stores { keys: Some(Store::new(data)), ..Stores::default() }.certified_key()),
     }
 });
 

@@ -19,6 +19,7 @@ mod ring;
 pub mod sim;
 pub mod store;
 mod tls;
+mod tls_errors;
 mod unsent;
 pub mod uring;
 mod yield_budget;
@@ -45,6 +46,7 @@ use zero_copy::{ZeroCopy, ZeroCopySender};
 
 pub(crate) use disk_activity::DiskActivity;
 pub(crate) use rate_limiter::RateLimiter;
+pub use tls_errors::describe_tls_error;
 use unsent::Unsent;
 pub use unsent::copy_out;
 pub use yield_budget::{BYTES_COPIED_PER_COST, BYTES_PER_COST, CpuBudget, TIME_SLICE, TimedYieldBudget, YieldBudget};

@@ -181,7 +181,8 @@ impl Session {
         if ciphertext.is_empty() {
             *ciphertext = BytesMut::new();
         }
-        tls.process_new_packets().map(|_| taken).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, super::describe_tls_error(&error));
+        tls.process_new_packets().map(|_| taken).map_err(invalid)
     }
 
     /// Appends up to `capacity` bytes of plaintext to `buffer` and returns the count. Returns `None` if more ciphertext

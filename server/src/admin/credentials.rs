@@ -6,9 +6,10 @@ use std::sync::Arc;
 use rustls::ClientConfig;
 
 use crate::config::properties;
+use crate::security::jaas::LoginModule;
 use crate::security::listener::Protocol;
 use crate::security::sasl::Mechanism;
-use crate::security::scope::{Scope, jaas_options};
+use crate::security::scope::Scope;
 use crate::security::stores::{Stores, read_file};
 use crate::security::tls;
 
@@ -47,7 +48,7 @@ impl Credentials {
 
 fn password(scope: &Scope<'_>) -> Option<Password> {
     let mechanism = Mechanism::from_name(scope.text("sasl.mechanism")?).filter(|it| *it != Mechanism::OAuthBearer)?;
-    let mut options = jaas_options(scope.text("sasl.jaas.config")?)?;
+    let mut options = LoginModule::parse(scope.text("sasl.jaas.config")?)?.options;
     let is_token = options.get("tokenauth").is_some_and(|is| is == "true");
     Some(Password { mechanism, user: options.remove("username")?, password: options.remove("password")?, is_token })
 }

@@ -32,6 +32,7 @@ use crate::handlers::api_versions::CORELOG_SOFTWARE_NAME;
 use crate::handlers::quorum::METADATA_TOPIC;
 use crate::security::sasl::Mechanism;
 use crate::security::sasl::scram::Login;
+use crate::security::tls::describe_io_error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the admin client waits for a broker's response. The broker may itself be waiting for the controller, so
@@ -189,7 +190,7 @@ impl Admin {
                 self.address
             )
         };
-        let response = response.map_err(|error| failed(&error))?;
+        let response = response.map_err(|error| failed(&describe_io_error(&error)))?;
         // The metadata of a large cluster has more elements than a request may have.
         let mut decoder = Decoder::with_max_elements(&response, usize::MAX);
         ResponseHeader::decode(&mut decoder, R::API_KEY, version).map_err(|error| failed(&error))?;

@@ -2,9 +2,9 @@
 
 use engine::link::trust::NODE_NAME;
 use engine::metadata::scram::ScramMechanism::Sha256;
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
-use super::stores::Stores;
+use super::stores::{Store, Stores};
 
 /// Minimum length of the cluster secret in bytes. The nodes' certificate is derived from the secret, so anyone who can
 /// connect can test guesses against that certificate offline.
@@ -27,11 +27,13 @@ pub fn stores_from_secret(secret: &[u8]) -> Result<Stores, String> {
     }
     let seed = Sha256.hmac(secret, b"Corelog: the key of all nodes");
     let key = KeyPair::try_from([&ED25519_PKCS8[..], &seed].concat()).map_err(failed)?;
-    let certificate = CertificateParams::new([NODE_NAME.to_owned()])
-        .and_then(|params| params.self_signed(&key))
-        .map_err(failed)?
-        .pem();
-    Ok(Stores { keys: Some(key.serialize_pem() + &certificate), password: None, trusted: Some(certificate) })
+    let mut params = CertificateParams::new([NODE_NAME.to_owned()]).map_err(failed)?;
+    let certificate = params.self_signed(&key).map_err(failed)?.pem();
+    // Trust the key as a CA, because another build may encode the certificate differently.
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = params.self_signed(&key).map_err(failed)?.pem();
+    let keys = Store::new(key.serialize_pem() + &certificate);
+    Ok(Stores { keys: Some(keys), key_password: None, trusted: Some(Store::new(ca)) })
 }
 
 pub(crate) fn failed(error: rcgen::Error) -> String {

@@ -1,12 +1,14 @@
 //! A client listener: its address, security protocol and authentication settings.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use engine::metadata::brokers::{Endpoint, EndpointType};
 use rustls::pki_types::CertificateDer;
 
+use super::jaas::JaasSources;
 use super::principal::MappingRules;
 use super::sasl::Sasl;
 use super::scope::{Configs, Scope};
@@ -112,14 +114,15 @@ impl Listener {
     ///
     /// # Errors
     /// A message that describes the invalid config and how to fix it.
-    pub fn new(config: ListenerConfig, configs: &Configs) -> Result<Listener, String> {
+    pub fn new(config: ListenerConfig, configs: &Configs, jaas_file: Option<&Path>) -> Result<Listener, String> {
         let scope = Scope::for_listener(config.name(), configs);
         let listener_error = |reason| format!("Cannot configure the listener {}: {reason}", config.name());
         let tls = config.protocol.has_tls().then(|| Tls::new(config.name(), config.peer_auth(configs), configs));
         let rules = MappingRules::parse(scope.text("ssl.principal.mapping.rules").unwrap_or("DEFAULT"));
+        let jaas = JaasSources { listener: config.name(), file: jaas_file };
         Ok(Listener {
             tls: tls.transpose().map_err(listener_error)?,
-            sasl: config.protocol.has_sasl().then(|| Sasl::new(&scope)).transpose().map_err(listener_error)?,
+            sasl: config.protocol.has_sasl().then(|| Sasl::new(&scope, jaas)).transpose().map_err(listener_error)?,
             rules: rules.map_err(listener_error)?,
             handshake_timeout: scope.duration("socket.connection.setup.timeout.ms"),
             connections: AtomicUsize::new(0),

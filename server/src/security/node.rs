@@ -58,6 +58,8 @@ pub struct SecurityConfig {
     pub scram_users: Option<PathBuf>,
     /// File with the credentials for the metrics endpoint (`--metrics-auth`).
     pub metrics_auth: Option<PathBuf>,
+    /// The JAAS file that `KAFKA_OPTS` names.
+    pub jaas_file: Option<PathBuf>,
 }
 
 /// A node's listeners, keys and other security state. Shared by all cores.
@@ -97,7 +99,8 @@ impl Security {
     /// A message that describes the problem and how to fix it.
     pub fn new(listeners: &[ListenerConfig], configs: &Configs, flags: &SecurityConfig) -> Result<Security, String> {
         check_prefixes(listeners, configs)?;
-        let listeners = listeners.iter().map(|config| Listener::new(config.clone(), configs).map(Arc::new));
+        let jaas_file = flags.jaas_file.as_deref();
+        let listeners = listeners.iter().map(|config| Listener::new(config.clone(), configs, jaas_file).map(Arc::new));
         let security = Security {
             listeners: listeners.collect::<Result<_, _>>()?,
             token_key: TokenKey::new(&Scope::global(configs)),
@@ -165,7 +168,10 @@ impl Security {
         });
         let has_own = scope.most_specific().level_with(&["ssl.keystore.location", "ssl.keystore.key"]).is_some();
         if has_own
-            || Stores::read(&scope).map_err(tls_error)?.chain().is_ok_and(|chain| trust::is_node_certificate(&chain[0]))
+            || Stores::read(&scope)
+                .map_err(tls_error)?
+                .certified_key()
+                .is_ok_and(|key| trust::is_node_certificate(&key.cert[0]))
         {
             self.cluster_tls = Some(
                 Tls::new(CLUSTER_LISTENER, PeerAuth::Nodes(cluster.trust.clone()), &self.configs).map_err(tls_error)?,

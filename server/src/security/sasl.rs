@@ -14,6 +14,7 @@ use std::time::Duration;
 use engine::metadata::image::MetadataImage;
 use engine::metadata::scram::ScramMechanism;
 
+use super::jaas::{self, JaasSources};
 use super::scope::Scope;
 use super::tokens::TokenKey;
 
@@ -60,11 +61,11 @@ pub struct Sasl {
 }
 
 impl Sasl {
-    /// Reads the SASL settings from a listener's configs.
+    /// Reads the SASL settings from a listener's configs and JAAS configuration. Does blocking file I/O.
     ///
     /// # Errors
     /// A message that describes the invalid config and how to fix it.
-    pub fn new(scope: &Scope<'_>) -> Result<Sasl, String> {
+    pub fn new(scope: &Scope<'_>, sources: JaasSources<'_>) -> Result<Sasl, String> {
         let mut mechanisms = Vec::new();
         for name in scope.list("sasl.enabled.mechanisms") {
             let max_lifetime =
@@ -79,14 +80,24 @@ impl Sasl {
                  and OAUTHBEARER"
                 .to_owned());
         }
-        let scope_of = |wanted: Mechanism| {
-            mechanisms.iter().any(|(it, _)| *it == wanted).then(|| scope.for_mechanism(wanted.name()))
-        };
+        let (mut validator, mut users) = (None, plain::Users::default());
+        for (mechanism, _) in &mechanisms {
+            let scope = scope.for_mechanism(mechanism.name());
+            let options = |class| sources.options(&scope, class);
+            match mechanism {
+                Mechanism::Plain => users = plain::Users::new(options(jaas::PLAIN_MODULE)?)?,
+                // The credentials are in the cluster metadata, but an unknown login module is still an error.
+                Mechanism::Scram(_) => drop(options(jaas::SCRAM_MODULE)?),
+                Mechanism::OAuthBearer => {
+                    validator = oauth::Validator::new(&scope, options(jaas::OAUTH_MODULE)?.unwrap_or_default())?
+                }
+            }
+        }
         Ok(Sasl {
             max_request_bytes: scope.number("sasl.server.max.receive.size") as usize,
             failure_delay: scope.duration("connection.failed.authentication.delay.ms"),
-            validator: scope_of(Mechanism::OAuthBearer).map_or(Ok(None), |scope| oauth::Validator::new(&scope))?,
-            users: scope_of(Mechanism::Plain).map_or(Ok(Default::default()), |scope| plain::Users::new(&scope))?,
+            validator,
+            users,
             mechanisms,
         })
     }

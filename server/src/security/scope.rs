@@ -85,45 +85,6 @@ impl<'c> Scope<'c> {
 /// Upper limit for configured durations: effectively forever, but safe to add to an instant.
 pub const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Parses the options of a `sasl.jaas.config` value, `CLASS FLAG name="value" ...;`. Returns `None` if it is malformed.
-pub fn jaas_options(text: &str) -> Option<BTreeMap<String, String>> {
-    let mut rest = text;
-    let (_class, flag) = (word(&mut rest)?, word(&mut rest)?);
-    ["required", "requisite", "sufficient", "optional"].iter().find(|known| flag.eq_ignore_ascii_case(known))?;
-    let mut options = BTreeMap::new();
-    while rest.trim() != ";" {
-        let name = word(&mut rest)?;
-        rest = rest.trim_start().strip_prefix('=')?;
-        options.insert(name, word(&mut rest)?);
-    }
-    Some(options)
-}
-
-/// Consumes and returns the next word or quoted string of `rest`.
-fn word(rest: &mut &str) -> Option<String> {
-    let text = rest.trim_start();
-    let Some(quote) = text.chars().next().filter(|first| matches!(first, '"' | '\'')) else {
-        let word;
-        (word, *rest) = text.split_at(text.find(|c: char| c.is_whitespace() || matches!(c, '=' | ';'))?);
-        return (!word.is_empty()).then(|| word.to_owned());
-    };
-    let (mut word, mut chars) = (String::new(), text[1..].chars());
-    loop {
-        word.push(match chars.next()? {
-            '\\' => match chars.next()? {
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                other => other,
-            },
-            c if c == quote => break,
-            c => c,
-        });
-    }
-    *rest = chars.as_str();
-    Some(word)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -136,24 +97,5 @@ mod tests {
         let of = |listener, mechanism| Scope::for_listener(listener, &configs).for_mechanism(mechanism).number(name);
         assert_eq!([of("B", "PLAIN"), of("A", "OAUTHBEARER"), of("A", "PLAIN")], [1, 2, 3]);
         assert_eq!(Scope::for_listener("B", &configs).most_specific().number(name), 0);
-    }
-
-    #[test]
-    fn jaas_options_are_parsed_completely_or_rejected() {
-        let options = jaas_options(r#"a.B required user_a="x \"y\"; z"  user_b = 'p' debug=true ;"#)
-            .expect("the JAAS config is valid");
-        assert_eq!(Vec::from_iter(options.into_values()), ["true", "x \"y\"; z", "p"]);
-        assert_eq!(jaas_options("a.B required;"), Some(BTreeMap::new()));
-        for wrong in [
-            "",
-            "a.B;",
-            "a.B required",
-            "a.B wanted;",
-            "a.B required u=\"x;",
-            "a.B required u;",
-            "a required; b required;",
-        ] {
-            assert_eq!(jaas_options(wrong), None, "{wrong}");
-        }
     }
 }

@@ -1,16 +1,21 @@
-//! Loads PEM keystores and truststores from configs or files, and converts them for rustls.
+//! Loads keystores and truststores from configs or files, and converts them for rustls.
 //!
-//! Error messages suggest a remedy and never contain key material or passwords. Reading blocks, so a core must do it on
-//! a separate thread.
+//! A store is PEM, PKCS#12 or JKS. Its content determines the format, because Java also opens a PKCS#12 file as type
+//! JKS and the reverse. Error messages suggest a remedy and never contain key material or passwords. Reading and
+//! decrypting block, so a core must do both on a separate thread.
+
+mod encryption;
+mod jks;
+mod pem;
+mod pkcs12;
 
 use std::io::Read;
 use std::path::Path;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use pkcs8::pkcs5::pbes2::Kdf;
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::scope::Scope;
 
@@ -19,121 +24,253 @@ use super::scope::Scope;
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The configs that define the keystore and truststore. No other security configs can change at runtime.
-pub const CONFIGS: [&str; 8] = [
+pub const CONFIGS: [&str; 10] = [
     "ssl.key.password",
     "ssl.keystore.certificate.chain",
     "ssl.keystore.key",
     "ssl.keystore.location",
+    "ssl.keystore.password",
     "ssl.keystore.type",
     "ssl.truststore.certificates",
     "ssl.truststore.location",
+    "ssl.truststore.password",
     "ssl.truststore.type",
 ];
 
-/// The contents of a keystore and truststore. Equal contents produce the same TLS configuration.
+/// The accepted values of `ssl.keystore.type` and `ssl.truststore.type`, in any case.
+const TYPES: [&str; 3] = ["PEM", "PKCS12", "JKS"];
+
+/// A keystore and a truststore. Equal values produce the same TLS configuration.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Stores {
-    /// The private key and its certificate chain, as PEM.
-    pub keys: Option<String>,
-    /// The password of an encrypted private key (`ssl.key.password`).
-    pub password: Option<String>,
-    /// The trusted CA certificates, as PEM.
-    pub trusted: Option<String>,
+    /// The private key and its certificate chain.
+    pub keys: Option<Store>,
+    /// The password of the private key (`ssl.key.password`). Defaults to the keystore's password.
+    pub key_password: Option<String>,
+    /// The trusted certificates.
+    pub trusted: Option<Store>,
+}
+
+/// A keystore or truststore in its stored form, so that a reload can detect a change without decrypting anything.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Store {
+    bytes: Vec<u8>,
+    password: Option<String>,
+}
+
+/// The entries of a store.
+#[derive(Default)]
+struct Entries {
+    keys: Vec<StoredKey>,
+    /// All certificates, in the order of the file.
+    certificates: Vec<CertificateDer<'static>>,
+    /// The certificates that are trusted if the store is a truststore. As in Java, the issuers that merely complete the
+    /// chain of a key in a PKCS#12 or JKS file are not among them.
+    trusted: Vec<CertificateDer<'static>>,
+}
+
+enum StoredKey {
+    Plain(PrivateKeyDer<'static>),
+    /// An `EncryptedPrivateKeyInfo` (RFC 5958) in DER.
+    Encrypted(Vec<u8>),
+}
+
+/// The reason that a store or a key cannot be decoded.
+#[derive(Debug, Clone, Copy)]
+enum DecodeError {
+    Malformed,
+    /// The password is wrong or missing. A corrupt file has the same effect.
+    WrongPassword,
+    UnsupportedAlgorithm,
+    /// Deriving the key from the password would take too much time or memory.
+    TooCostly,
+}
+
+impl From<pkcs8::der::Error> for DecodeError {
+    fn from(_: pkcs8::der::Error) -> DecodeError {
+        DecodeError::Malformed
+    }
 }
 
 impl Stores {
     /// Reads the current contents of the stores configured in `scope`.
     ///
     /// # Errors
-    /// If a store cannot be read, is configured both inline and as a file, or is not PEM.
+    /// If a store cannot be read, is configured both inline and as a file, or has an unsupported type.
     pub fn read(scope: &Scope<'_>) -> Result<Stores, String> {
         Ok(Stores {
-            keys: read_store(scope, "keystore", &["ssl.keystore.key", "ssl.keystore.certificate.chain"])?,
-            password: scope.text("ssl.key.password").map(str::to_owned),
-            trusted: read_store(scope, "truststore", &["ssl.truststore.certificates"])?,
+            keys: Store::read(scope, "keystore", &["ssl.keystore.key", "ssl.keystore.certificate.chain"])?,
+            key_password: scope.text("ssl.key.password").map(str::to_owned),
+            trusted: Store::read(scope, "truststore", &["ssl.truststore.certificates"])?,
         })
     }
 
-    /// Returns the keystore's certificate chain, leaf first.
+    /// Returns the keystore's first usable private key with its certificate chain, leaf first. The certificates are not
+    /// verified: that is up to the peer, which may accept more than rustls does.
     ///
     /// # Errors
-    /// If there is no keystore or it has no valid certificate.
-    pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let keys = self
+    /// If there is no keystore, or no key in it that can be decrypted, is supported and has a certificate.
+    pub fn certified_key(&self) -> Result<CertifiedKey, String> {
+        let store = self
             .keys
-            .as_deref()
+            .as_ref()
             .ok_or("no certificate is configured: set --tls-cert FILE (`corelog cert` creates one)")?;
-        certificates(keys, "keystore")
-    }
-
-    /// Returns the keystore's private key, decrypting it if necessary.
-    ///
-    /// # Errors
-    /// If there is no key or it cannot be decrypted.
-    pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        let text = self.keys.as_deref().unwrap_or_default();
-        let Some(encrypted) = section(text, "ENCRYPTED PRIVATE KEY") else {
-            return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
-                "the keystore has no private key: put the key and the certificates into one file".to_owned()
-            });
-        };
-        let password = self.password.as_deref().ok_or("the private key is encrypted: set ssl.key.password")?;
-        let encrypted = BASE64_STANDARD.decode(encrypted).unwrap_or_default();
-        let encrypted = pkcs8::EncryptedPrivateKeyInfoRef::try_from(&encrypted[..]).map_err(|_| {
-            "the private key's encryption scheme is not supported: convert the key with `openssl pkcs8 -topk8 -v2 \
-             aes-256-cbc -in OLD -out NEW`"
-        })?;
-        if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| has_acceptable_cost(&it.kdf)) {
-            return Err(
-                "the private key would take too much time or memory to decrypt: its PBKDF2 iterations or scrypt cost \
-                 exceed the broker's limit. Re-encrypt it with `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`"
-                    .to_owned(),
-            );
+        let Entries { keys, certificates, .. } = store.decode("keystore")?;
+        if certificates.is_empty() {
+            return Err("the keystore has no certificate: put the key and the certificates into one file".to_owned());
         }
-        let key = encrypted.decrypt(password).map_err(|_| "ssl.key.password does not decrypt the private key")?;
-        Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
+        let mut first_error = None;
+        for key in keys {
+            match key.decrypt(self.key_password.as_deref().or(store.password.as_deref())) {
+                Ok(key) => match certify(&key, &certificates) {
+                    Ok(certified) => return Ok(certified),
+                    Err(error) => first_error.get_or_insert(error),
+                },
+                Err(error) => first_error.get_or_insert(error),
+            };
+        }
+        Err(first_error.unwrap_or_else(|| {
+            "the keystore has no private key: put the key and the certificates into one file".to_owned()
+        }))
     }
 
-    /// Returns the CAs for verifying servers: the truststore if there is one, otherwise the system's CAs.
+    /// Returns the certificates of the truststore.
     ///
     /// # Errors
-    /// If the truststore is empty or malformed.
+    /// If the truststore is missing, empty or cannot be decoded.
+    pub fn trusted_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let store =
+            self.trusted.as_ref().ok_or("no CA is configured to verify peer certificates: set --tls-ca FILE")?;
+        Some(store.decode("truststore")?.trusted).filter(|trusted| !trusted.is_empty()).ok_or_else(|| {
+            "the truststore has no certificate: add the CA's certificate, for example with `keytool -importcert`"
+                .to_owned()
+        })
+    }
+
+    /// Returns the certificates for verifying servers: those of the truststore if there is one, otherwise the system's
+    /// CAs. Never use the result to verify clients, since anyone can get a certificate from the system's CAs.
+    ///
+    /// # Errors
+    /// If the truststore is empty or cannot be decoded.
     pub fn server_cas(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let system_cas = || Ok(rustls_native_certs::load_native_certs().certs);
-        self.trusted.as_deref().map_or_else(system_cas, |trusted| certificates(trusted, "truststore"))
-    }
-
-    /// Returns the CAs for verifying clients. Never falls back to the system's CAs, since anyone can get a certificate
-    /// from those.
-    ///
-    /// # Errors
-    /// If the truststore is missing or invalid.
-    pub fn roots(&self) -> Result<RootCertStore, String> {
-        let trusted =
-            self.trusted.as_deref().ok_or("no CA is configured to verify peer certificates: set --tls-ca FILE")?;
-        let mut roots = RootCertStore::empty();
-        for certificate in certificates(trusted, "truststore")? {
-            roots
-                .add(certificate)
-                .map_err(|error| format!("the truststore contains an unusable certificate ({error})"))?;
+        match self.trusted {
+            Some(_) => self.trusted_certificates(),
+            None => Ok(rustls_native_certs::load_native_certs().certs),
         }
-        Ok(roots)
     }
 }
 
-/// Returns true if decrypting a private key with this key derivation function takes at most a few seconds and 32 MiB.
-/// The cost parameters are stored in the encrypted key, so a client that supplies a key could otherwise exhaust CPU or
-/// memory.
-fn has_acceptable_cost(kdf: &Kdf) -> bool {
-    match kdf {
-        Kdf::Pbkdf2(params) => params.iteration_count <= 5_000_000,
-        // The product counts blocks of 128 bytes (RFC 7914, section 5).
-        Kdf::Scrypt(params) => {
-            u128::from(params.cost_parameter) * u128::from(params.block_size) * u128::from(params.parallelization)
-                <= 1 << 18
-        }
-        _ => false,
+impl Store {
+    /// Creates a store without a password.
+    pub fn new(bytes: impl Into<Vec<u8>>) -> Store {
+        Store { bytes: bytes.into(), password: None }
     }
+
+    /// Reads the `kind` of store, `keystore` or `truststore`, from its file or from the configs named `inline`.
+    fn read(scope: &Scope<'_>, kind: &str, inline: &[&str]) -> Result<Option<Store>, String> {
+        let location = format!("ssl.{kind}.location");
+        let Some(level) = scope.level_with(&[&[location.as_str()], inline].concat()) else { return Ok(None) };
+        let texts: Vec<&str> = inline.iter().filter_map(|name| level.text(name)).collect();
+        let Some(path) = level.text(&location) else { return Ok(Some(Store::new(texts.join("\n")))) };
+        if !texts.is_empty() {
+            return Err(format!("both {location} and {} are set; remove one of them", inline[0]));
+        }
+        let is_supported = |name: &&str| TYPES.iter().any(|known| known.eq_ignore_ascii_case(name));
+        if let Some(name) = scope.text(&format!("ssl.{kind}.type")).filter(|name| !is_supported(name)) {
+            return Err(format!("ssl.{kind}.type is {name}; expected PEM, PKCS12 or JKS. {CONVERT_STORE}"));
+        }
+        // Reading a pipe could block forever.
+        if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
+            return Err(format!("the keystore or truststore path {path} is not a file"));
+        }
+        let password = scope.text(&format!("ssl.{kind}.password")).map(str::to_owned);
+        Ok(Some(Store { bytes: read_file(Path::new(path))?, password }))
+    }
+
+    fn decode(&self, kind: &str) -> Result<Entries, String> {
+        let (bytes, password) = (&self.bytes[..], self.password.as_deref());
+        let entries = match bytes {
+            _ if bytes.starts_with(&jks::MAGIC) => jks::decode(bytes, password),
+            // An ASN.1 sequence of more than 127 bytes.
+            [0x30, 0x80..=0x84, ..] => pkcs12::decode(bytes, password),
+            _ => return pem::decode(bytes).map_err(|reason| format!("the {kind} {reason}")),
+        };
+        entries.map_err(|error| match error {
+            DecodeError::WrongPassword if password.is_none() => {
+                format!("the {kind} is encrypted: set ssl.{kind}.password")
+            }
+            DecodeError::WrongPassword => format!("ssl.{kind}.password is wrong, or the {kind} is corrupt"),
+            DecodeError::Malformed => format!(
+                "the {kind} is incomplete, or is not PEM, DER-encoded PKCS#12 or JKS. {CONVERT_STORE}, or a single \
+                 certificate with `openssl x509 -inform DER -in OLD -out NEW`"
+            ),
+            DecodeError::UnsupportedAlgorithm => {
+                format!("the {kind} is protected with an unsupported algorithm. {CONVERT_STORE}")
+            }
+            DecodeError::TooCostly => format!("the {kind} would take too much time to decrypt. {CONVERT_STORE}"),
+        })
+    }
+}
+
+const CONVERT_STORE: &str =
+    "Convert a store with `keytool -importkeystore -srckeystore OLD -destkeystore NEW -deststoretype PKCS12`";
+const CONVERT_KEY: &str = "Convert the key with `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`";
+
+impl StoredKey {
+    fn decrypt(self, password: Option<&str>) -> Result<PrivateKeyDer<'static>, String> {
+        let encrypted = match self {
+            StoredKey::Plain(key) => return Ok(key),
+            StoredKey::Encrypted(encrypted) => encrypted,
+        };
+        encryption::decrypt_key(&encrypted, password.unwrap_or_default()).map_err(|error| match error {
+            DecodeError::WrongPassword if password.is_none() => {
+                "the private key is encrypted: set ssl.key.password or ssl.keystore.password".to_owned()
+            }
+            DecodeError::WrongPassword => {
+                "the password does not decrypt the private key: set ssl.key.password to the key's password".to_owned()
+            }
+            DecodeError::Malformed | DecodeError::UnsupportedAlgorithm => {
+                format!("the private key's encryption scheme is not supported. {CONVERT_KEY}")
+            }
+            DecodeError::TooCostly => format!(
+                "the private key would take too much time or memory to decrypt: its iterations or scrypt cost exceed \
+                 the broker's limit. {CONVERT_KEY}"
+            ),
+        })
+    }
+}
+
+/// Pairs `key` with its chain from `certificates`, which may be in any order and include unrelated ones.
+///
+/// The leaf is the first certificate of the key. The certificates of its issuer follow, then those of their issuers,
+/// and so on.
+fn certify(key: &PrivateKeyDer<'_>, certificates: &[CertificateDer<'static>]) -> Result<CertifiedKey, String> {
+    let key = any_supported_type(key).map_err(|_| {
+        "the private key's type or size is not supported; create a new key and certificate with RSA of 2048 to 8192 \
+         bits, ECDSA on P-256, P-384 or P-521, or Ed25519 (keytool: -keyalg RSA)"
+    })?;
+    let mut unused = Vec::new();
+    for der in certificates {
+        let (_, parsed) = X509Certificate::from_der(der)
+            .map_err(|_| "the keystore has a certificate that cannot be parsed; remove or replace it")?;
+        unused.push((der, parsed));
+    }
+    let public_key = key.public_key();
+    let leaf = unused.iter().position(|(_, parsed)| public_key.as_deref() == Some(parsed.public_key().raw));
+    let leaf = leaf.ok_or("no certificate in the keystore matches its private key; add the key's certificate")?;
+    let (mut chain, mut next) = (vec![unused.remove(leaf)], 0);
+    while let Some((_, parsed)) = chain.get(next) {
+        // Names are compared as text, because a CA may encode its own name differently as an issuer.
+        let (issuer, subject) = (parsed.issuer().to_string(), parsed.subject().to_string());
+        for candidate in unused.extract_if(.., |(_, it)| issuer != subject && it.subject().to_string() == issuer) {
+            if chain.iter().all(|(der, _)| *der != candidate.0) {
+                chain.push(candidate);
+            }
+        }
+        next += 1;
+    }
+    let chain = chain.into_iter().map(|(der, _)| der.clone()).collect();
+    Ok(CertifiedKey::new(chain, key.clone()))
 }
 
 /// Reads a whole file of at most 1 MiB.
@@ -163,49 +300,4 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
 /// If the file cannot be read, is too large or is not UTF-8.
 pub fn read_text(path: &Path) -> Result<String, String> {
     String::from_utf8(read_file(path)?).map_err(|_| format!("file {} is not UTF-8", path.display()))
-}
-
-fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<String>, String> {
-    let location = format!("ssl.{store}.location");
-    let Some(level) = scope.level_with(&[&[location.as_str()], inline].concat()) else { return Ok(None) };
-    let texts: Vec<&str> = inline.iter().filter_map(|name| level.text(name)).collect();
-    let Some(path) = level.text(&location) else {
-        return Ok(Some(texts.iter().flat_map(|text| normalize_pem(text)).collect()));
-    };
-    if !texts.is_empty() {
-        return Err(format!("both {location} and {} are set; remove one of them", inline[0]));
-    }
-    // Reading a pipe could block forever.
-    if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
-        return Err(format!("the keystore or truststore path {path} is not a file"));
-    }
-    let is_pem = scope.text(&format!("ssl.{store}.type")).is_none_or(|kind| kind.eq_ignore_ascii_case("PEM"));
-    let text =
-        String::from_utf8(read_file(Path::new(path))?).ok().filter(|text| is_pem && text.contains("-----BEGIN "));
-    text.map(Some).ok_or_else(|| {
-        format!(
-            "file {path} is not PEM, or ssl.{store}.type is not PEM. Convert PKCS#12 with `openssl pkcs12 -in \
-             {path} -nodes -out {store}.pem`. Convert JKS to PKCS#12 first, with `keytool -importkeystore \
-             -srckeystore {path} -destkeystore {store}.p12 -deststoretype PKCS12`"
-        )
-    })
-}
-
-/// Restores the line breaks of inline PEM, which Kafka allows to be omitted.
-fn normalize_pem(pem: &str) -> impl Iterator<Item = String> {
-    pem.split("-----").enumerate().map(|(index, part)| match index % 2 {
-        1 => format!("-----{part}-----\n"),
-        _ => part.split_whitespace().flat_map(|word| [word, "\n"]).collect(),
-    })
-}
-
-fn certificates(pem: &str, store: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| format!("the {store} has no certificate or is not valid PEM"))
-}
-
-/// Returns the Base64 body of the first PEM section with `label`.
-fn section(pem: &str, label: &str) -> Option<String> {
-    let (_, rest) = pem.split_once(&format!("-----BEGIN {label}-----"))?;
-    Some(rest.split_once("-----END")?.0.split_whitespace().collect())
 }

@@ -4,15 +4,22 @@
 //! connection keeps the configuration it started with. Only TLS 1.2 and 1.3 with forward secrecy and AEAD ciphers can
 //! be enabled.
 
+#[cfg(test)]
+mod tests;
+mod trust;
+
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use engine::link::trust::{self, NODE_NAME, Trust};
+use engine::io::describe_tls_error;
+use engine::link::trust::{NODE_NAME, Trust, is_node_certificate};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::principal;
@@ -39,8 +46,12 @@ pub struct Tls {
     current: Mutex<LoadedTls>,
 }
 
+#[derive(Clone)]
 struct LoadedTls {
     stores: Stores,
+    key: Arc<CertifiedKey>,
+    /// The certificates of the truststore. Empty if peers are not asked for a certificate.
+    trusted: Vec<CertificateDer<'static>>,
     server: Arc<ServerConfig>,
     /// The TLS configuration for connecting to other nodes. `None` unless this is the listener for inter-node traffic.
     client: Option<Arc<ClientConfig>>,
@@ -54,6 +65,10 @@ impl Tls {
     pub fn new(listener: &str, peer_auth: PeerAuth, configs: &Configs) -> Result<Tls, String> {
         let scope = Scope::for_listener(listener, configs);
         let loaded = build(Stores::read(&scope)?, &peer_auth, &scope)?;
+        if let PeerAuth::Nodes(_) = peer_auth {
+            loaded.check_node_certificate()?;
+        }
+        loaded.warn_about_truststore(listener);
         loaded.publish(&peer_auth);
         Ok(Tls { listener: listener.to_owned(), peer_auth, current: Mutex::new(loaded) })
     }
@@ -70,7 +85,7 @@ impl Tls {
 
     /// Returns the certificate's expiry time in seconds since the Unix epoch.
     pub fn expiry_s(&self) -> Option<i64> {
-        Some(CertificateInfo::parse(self.current().stores.chain().ok()?.first()?).ok()?.expiry_s)
+        Some(CertificateInfo::parse(&self.current().key.cert[0]).ok()?.expiry_s)
     }
 
     /// Re-reads the keystore and truststore and returns true if they changed. Does blocking file I/O.
@@ -84,7 +99,8 @@ impl Tls {
             return Ok(false);
         }
         let loaded = build(stores, &self.peer_auth, &scope)?;
-        self.check_replacement(&loaded.stores)?;
+        self.check_replacement(&loaded)?;
+        loaded.warn_about_truststore(&self.listener);
         loaded.publish(&self.peer_auth);
         *self.current() = loaded;
         Ok(true)
@@ -98,10 +114,10 @@ impl Tls {
     pub fn check_change(&self, configs: &Configs) -> Result<(), String> {
         let scope = Scope::for_listener(&self.listener, configs);
         let loaded = Stores::read(&scope).and_then(|stores| build(stores, &self.peer_auth, &scope));
-        let new = loaded.map_err(|reason| format!("Failed to load PEM SSL keystore or truststore: {reason}"))?.stores;
+        let new = loaded.map_err(|reason| format!("Failed to load SSL keystore or truststore: {reason}"))?;
         self.check_replacement(&new)?;
-        let old = self.current().stores.clone();
-        let (old, new) = (CertificateInfo::parse(&old.chain()?[0])?, CertificateInfo::parse(&new.chain()?[0])?);
+        let old = self.current().key.clone();
+        let (old, new) = (CertificateInfo::parse(&old.cert[0])?, CertificateInfo::parse(&new.key.cert[0])?);
         if old.subject != new.subject && !scope.boolean("ssl.allow.dn.changes") {
             return Err(format!(
                 "Keystore DistinguishedName does not match: existing={}, new={}",
@@ -119,27 +135,28 @@ impl Tls {
 
     /// Checks that switching to the `new` keystore would not replace a usable certificate with an unusable one, such as
     /// an expired one. A change to only the truststore always passes, so that a CA can be removed at any time.
-    fn check_replacement(&self, new: &Stores) -> Result<(), String> {
-        let old = self.current().stores.clone();
-        if old.keys != new.keys && self.check_acceptable(&old).is_ok() { self.check_acceptable(new) } else { Ok(()) }
+    fn check_replacement(&self, new: &LoadedTls) -> Result<(), String> {
+        let old = self.current().clone();
+        if old.key.cert != new.key.cert && self.check_acceptable(&old).is_ok() {
+            self.check_acceptable(new)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Checks that the certificate in `stores` has not expired. A certificate for inter-node connections must also be
+    /// Checks that the certificate in `loaded` has not expired. A certificate for inter-node connections must also be
     /// trusted by this node's own truststore.
     ///
     /// Inter-node connections are long-lived, so a bad certificate would otherwise go unnoticed until a restart.
-    fn check_acceptable(&self, stores: &Stores) -> Result<(), String> {
-        let (chain, now) = (stores.chain()?, UnixTime::now());
-        if CertificateInfo::parse(&chain[0])?.expiry_s < now.as_secs() as i64 {
+    fn check_acceptable(&self, loaded: &LoadedTls) -> Result<(), String> {
+        if CertificateInfo::parse(&loaded.key.cert[0])?.expiry_s < UnixTime::now().as_secs() as i64 {
             return Err("the new certificate has expired, so this node does not load it for TLS".to_owned());
         }
         let PeerAuth::Nodes(_) = self.peer_auth else { return Ok(()) };
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), aws_lc_rs::default_provider().into());
-        verifier.build().map_err(unusable)?.verify_client_cert(&chain[0], &chain[1..], now).map(drop).map_err(|error| {
+        loaded.verify_as_peer().map_err(|error| {
             format!(
-                "other nodes would reject the new certificate ({error}); first add its CA to --tls-ca on all \
-                 nodes"
+                "other nodes would reject the new certificate: {}. A new CA must first be in --tls-ca on all nodes",
+                describe_tls_error(&error)
             )
         })
     }
@@ -150,6 +167,33 @@ impl Tls {
 }
 
 impl LoadedTls {
+    /// Verifies this node's certificate as another node with the same truststore would.
+    fn verify_as_peer(&self) -> Result<(), rustls::Error> {
+        let verifier = trust::client_verifier(&self.trusted, true).map_err(rustls::Error::General)?;
+        verifier.verify_client_cert(&self.key.cert[0], &self.key.cert[1..], UnixTime::now()).map(drop)
+    }
+
+    /// Checks at startup that other nodes can accept this node's certificate. A failure that depends on their
+    /// truststores or on the clock is only logged.
+    fn check_node_certificate(&self) -> Result<(), String> {
+        use CertificateError::{ExpiredContext, NotValidYetContext, UnknownIssuer};
+        let Err(error) = self.verify_as_peer() else { return Ok(()) };
+        let reason = format!("other nodes would reject this node's certificate: {}", describe_tls_error(&error));
+        match error {
+            rustls::Error::InvalidCertificate(UnknownIssuer | ExpiredContext { .. } | NotValidYetContext { .. }) => {
+                tracing::warn!("{reason}");
+                Ok(())
+            }
+            _ => Err(format!("{reason}. Or give all nodes the same --cluster-secret FILE")),
+        }
+    }
+
+    fn warn_about_truststore(&self, listener: &str) {
+        for reason in trust::ineffective_certificates(&self.trusted) {
+            tracing::warn!(listener, "a certificate in the truststore admits no peer: {reason}");
+        }
+    }
+
     fn publish(&self, peer_auth: &PeerAuth) {
         if let (PeerAuth::Nodes(trust), Some(client)) = (peer_auth, &self.client) {
             trust.set((self.server.clone(), client.clone()));
@@ -205,44 +249,49 @@ pub fn install_node_stores(stores: Stores, trust: &Trust) -> Result<(), String> 
 /// # Errors
 /// If the stores are unusable.
 pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(stores.server_cas()?);
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?.with_root_certificates(roots);
-    match stores.keys {
-        Some(_) => builder.with_client_auth_cert(stores.chain()?, stores.key()?).map_err(unusable),
-        None => Ok(builder.with_no_client_auth()),
-    }
+    let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?;
+    let trusted = stores.server_cas()?;
+    let builder = if stores.trusted.is_some() {
+        builder.dangerous().with_custom_certificate_verifier(trust::server_verifier(&trusted)?)
+    } else {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted);
+        builder.with_root_certificates(roots)
+    };
+    Ok(match stores.keys {
+        Some(_) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(stores.certified_key()?))),
+        None => builder.with_no_client_auth(),
+    })
 }
 
 fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<LoadedTls, String> {
-    let (provider, chain) = (Arc::new(provider(scope)), stores.chain()?);
+    let key = Arc::new(stores.certified_key()?);
     let is_inter_node = matches!(peer_auth, PeerAuth::Nodes(_));
-    if is_inter_node && !trust::is_node_certificate(&chain[0]) {
+    if is_inter_node && !is_node_certificate(&key.cert[0]) {
         return Err(format!(
             "the certificate does not include the DNS name {NODE_NAME}, which is required for TLS between cluster \
-             nodes; create one with `corelog cert --node`"
+             nodes; create one with `corelog cert --node`, or give all nodes the same --cluster-secret FILE"
         ));
     }
-    if !CertificateInfo::parse(&chain[0])?.allows_server_auth {
+    if !CertificateInfo::parse(&key.cert[0])?.allows_server_auth {
         return Err("the certificate is not valid for server authentication, so clients would reject it; create one \
              with `corelog cert --node`"
             .to_owned());
     }
-    let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions(scope));
+    let builder = ServerConfig::builder_with_provider(provider(scope).into()).with_protocol_versions(&versions(scope));
     let builder = builder.map_err(|_| {
         "ssl.enabled.protocols and ssl.cipher.suites select no supported combination; use TLSv1.2 or TLSv1.3 \
          with ECDHE and AES-GCM or ChaCha20"
     })?;
-    let verifier =
-        || Ok::<_, String>(WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), provider.clone()));
+    let trusted = if let PeerAuth::Disabled = peer_auth { Vec::new() } else { stores.trusted_certificates()? };
     let verifier = match peer_auth {
-        PeerAuth::Disabled => Ok(WebPkiClientVerifier::no_client_auth()),
-        PeerAuth::Requested => verifier()?.allow_unauthenticated().build(),
-        PeerAuth::Required | PeerAuth::Nodes(_) => verifier()?.build(),
+        PeerAuth::Disabled => WebPkiClientVerifier::no_client_auth(),
+        PeerAuth::Requested => trust::client_verifier(&trusted, false)?,
+        PeerAuth::Required | PeerAuth::Nodes(_) => trust::client_verifier(&trusted, true)?,
     };
-    let builder = builder.with_client_cert_verifier(verifier.map_err(unusable)?);
-    let mut server = builder.with_single_cert(chain, stores.key()?).map_err(unusable)?;
+    let resolver = Arc::new(SingleCertAndKey::from(key.clone()));
+    let mut server = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
     // Resume sessions only with tickets, because a session cache would need a lock shared by all cores. Each reload
     // creates new ticket keys, so a client that is no longer trusted cannot resume.
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -251,7 +300,7 @@ fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<Load
         server.ticketer = aws_lc_rs::Ticketer::new().map_err(unusable)?;
     }
     let client = is_inter_node.then(|| client_config(&stores)).transpose()?.map(Arc::new);
-    Ok(LoadedTls { stores, server: Arc::new(server), client })
+    Ok(LoadedTls { stores, key, trusted, server: Arc::new(server), client })
 }
 
 fn provider(scope: &Scope<'_>) -> CryptoProvider {
@@ -268,6 +317,12 @@ fn versions(scope: &Scope<'_>) -> Vec<&'static SupportedProtocolVersion> {
     let wanted = scope.list("ssl.enabled.protocols");
     let all = [("TLSv1.3", &TLS13), ("TLSv1.2", &TLS12)];
     all.into_iter().filter(|(name, _)| wanted.is_empty() || wanted.contains(name)).map(|(_, version)| version).collect()
+}
+
+/// Describes an I/O error of a TLS connection, with the remedy if a certificate is the cause.
+pub fn describe_io_error(error: &io::Error) -> String {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    cause.map_or_else(|| error.to_string(), describe_tls_error)
 }
 
 fn unusable(error: impl std::fmt::Display) -> String {

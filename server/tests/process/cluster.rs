@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
 
-use corelog::security::stores::{Stores, read_text};
+use corelog::security::stores::{Store, Stores, read_file};
 use corelog::security::tls;
 use engine::link::trust::NODE_NAME;
 use engine::metadata::configs::broker_configs::ConfigSource;
@@ -598,9 +598,9 @@ fn cluster_listener_accepts_only_node_certificates() {
     cluster.cluster_command(0, &["status"]).expect_err("a plaintext client must be rejected");
 
     let stores = Stores {
-        keys: read_text(&certs.path("client-admin.pem")).ok(),
-        password: None,
-        trusted: read_text(&certs.path("ca.pem")).ok(),
+        keys: read_file(&certs.path("client-admin.pem")).ok().map(Store::new),
+        key_password: None,
+        trusted: read_file(&certs.path("ca.pem")).ok().map(Store::new),
     };
     let config = tls::client_config(&stores).expect("the TLS stores are valid").into();
     let mut client = rustls::ClientConnection::new(config, NODE_NAME.try_into().expect("a name")).expect("a session");

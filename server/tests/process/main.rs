@@ -7,6 +7,7 @@
 mod bad_input;
 mod broker;
 mod budgets;
+mod certificates;
 mod client;
 mod cluster;
 mod configuration;

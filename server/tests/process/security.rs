@@ -58,12 +58,12 @@ fn insecure_configurations_are_rejected() {
         (format!("{tls} node-a.pem --set listener.name.ssl.super.users=User:a"), "applies to all listeners"),
         ("--metrics 0.0.0.0:1".to_owned(), "--metrics-auth"),
         ("--listen SSL://127.0.0.1:0".to_owned(), "corelog cert"),
-        (format!("{tls} store.p12"), "openssl pkcs12"),
+        (format!("{tls} store.p12"), "keytool -importkeystore"),
         (format!("{tls} ca.pem"), "has no private key"),
         (format!("{tls} node-a.pem --set ssl.client.auth=required"), "--tls-ca"),
         (format!("{tls} node-a.pem --set ssl.enabled.protocols=TLSv1.1"), "TLSv1.3"),
         ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=GSSAPI".to_owned(), "must include at least one of"),
-        ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER --set sasl.oauthbearer.jwks.endpoint.url=http://a/".to_owned(), "https"),
+        ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER --set sasl.oauthbearer.jwks.endpoint.url=http://a/ --set sasl.oauthbearer.expected.issuer=a --set sasl.oauthbearer.expected.audience=a".to_owned(), "https"),
     ] {
         let message = start(&folder, &flags).err().unwrap_or_else(|| panic!("the broker unexpectedly started with {flags}"));
         assert!(message.contains(remedy), "{flags}: {message}");

@@ -278,6 +278,8 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("sasl.login.refresh.window.factor", T::Double, Some("0.8"), V::Any, PerBroker),
     def("sasl.login.refresh.window.jitter", T::Double, Some("0.05"), V::Any, PerBroker),
     def("sasl.mechanism.inter.broker.protocol", T::String, Some("GSSAPI"), V::Any, PerBroker),
+    def("sasl.oauthbearer.allow.unverified.audience", T::Boolean, Some("false"), V::Any, Fixed),
+    def("sasl.oauthbearer.allow.unverified.issuer", T::Boolean, Some("false"), V::Any, Fixed),
     def("sasl.oauthbearer.clock.skew.seconds", T::Int, Some("30"), V::AtLeast(0), Fixed),
     def("sasl.oauthbearer.expected.audience", T::List, None, V::Any, Fixed),
     def("sasl.oauthbearer.expected.issuer", T::String, None, V::Any, Fixed),

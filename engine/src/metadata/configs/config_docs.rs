@@ -415,6 +415,16 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("sasl.enabled.mechanisms", "The SASL mechanisms that clients may use."),
     ("sasl.jaas.config", "The users of a listener's SASL/PLAIN mechanism, each given as user_NAME=\"PASSWORD\"."),
     (
+        "sasl.oauthbearer.allow.unverified.audience",
+        "Whether the broker may start with a JWKS but without sasl.oauthbearer.expected.audience, and then accept \
+         tokens with any audience.",
+    ),
+    (
+        "sasl.oauthbearer.allow.unverified.issuer",
+        "Whether the broker may start with a JWKS but without sasl.oauthbearer.expected.issuer, and then accept \
+         tokens with any issuer.",
+    ),
+    (
         "sasl.oauthbearer.clock.skew.seconds",
         "The allowed clock difference between the broker and the OAuth token issuer.",
     ),
@@ -512,15 +522,16 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("ssl.cipher.suites", "The enabled TLS cipher suites."),
     ("ssl.client.auth", "Whether TLS clients must present a certificate: 'required', 'requested' or 'none'."),
     ("ssl.enabled.protocols", "The enabled TLS protocol versions."),
-    ("ssl.key.password", "The password of the private key in the key store."),
+    ("ssl.key.password", "The password of the private key in the key store. Defaults to ssl.keystore.password."),
     ("ssl.keystore.certificate.chain", "The broker's certificate chain, in PEM format."),
     ("ssl.keystore.key", "The broker's private key, in PEM format."),
     (
         "ssl.keystore.location",
-        "The path of a PEM file with the broker's private key and certificate chain. The file is checked for \
+        "The path of a file with the broker's private key and certificate chain. The file is checked for \
          changes every 10 seconds.",
     ),
-    ("ssl.keystore.type", "The key store format. Only PEM is supported."),
+    ("ssl.keystore.password", "The password of a JKS or PKCS#12 key store."),
+    ("ssl.keystore.type", "The key store format: PEM, PKCS12 or JKS. With any of these, the file's content decides."),
     (
         "ssl.principal.mapping.rules",
         "The rules that map a client certificate's distinguished name to a principal name.",
@@ -528,10 +539,14 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("ssl.truststore.certificates", "The CA certificates trusted to sign client certificates, in PEM format."),
     (
         "ssl.truststore.location",
-        "The path of a PEM file with the CA certificates trusted to sign client certificates. The file is \
+        "The path of a file with the CA certificates trusted to sign client certificates. The file is \
          checked for changes every 10 seconds.",
     ),
-    ("ssl.truststore.type", "The trust store format. Only PEM is supported."),
+    ("ssl.truststore.password", "The password of a JKS or PKCS#12 trust store."),
+    (
+        "ssl.truststore.type",
+        "The trust store format: PEM, PKCS12 or JKS. With any of these, the file's content decides.",
+    ),
     ("super.users", "The principals that bypass all ACL checks, separated by semicolons."),
     ("transaction.max.timeout.ms", "The maximum transaction timeout that a producer may request."),
     (
@@ -666,12 +681,10 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "The algorithm used to verify the host name in a TLS peer's certificate.",
     ),
     ("ssl.keymanager.algorithm", "The algorithm of the Java TLS key manager."),
-    ("ssl.keystore.password", "The password of a JKS or PKCS#12 key store."),
     ("ssl.protocol", "The preferred TLS protocol version."),
     ("ssl.provider", "The Java security provider for TLS."),
     ("ssl.secure.random.implementation", "The random number generator implementation for TLS."),
     ("ssl.trustmanager.algorithm", "The algorithm of the Java TLS trust manager."),
-    ("ssl.truststore.password", "The password of a JKS or PKCS#12 trust store."),
     ("streams.heartbeat.interval.ms", "The heartbeat interval for members of this streams group."),
     ("streams.num.standby.replicas", "The number of standby replicas per task in this streams group."),
     (

@@ -16,8 +16,9 @@ use serde_json::Value;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::security::scope::{Configs, Scope, jaas_options};
+use crate::security::scope::{Configs, Scope};
 use crate::security::stores::{MAX_FILE_BYTES, Stores, read_file};
+use crate::security::tls::describe_io_error;
 
 /// Maximum number of keys kept from a JWKS.
 const MAX_KEYS: usize = 256;
@@ -52,7 +53,8 @@ struct Key {
 
 impl Jwks {
     /// Creates the key cache, or returns `None` if no JWKS URL is configured. A `file:` source is read immediately.
-    pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Jwks>, String> {
+    /// As in Kafka, the truststore settings in `trusted` are the options of the JAAS login module.
+    pub(super) fn new(scope: &Scope<'_>, trusted: Configs) -> Result<Option<Jwks>, String> {
         let Some(url) = scope.text("sasl.oauthbearer.jwks.endpoint.url") else { return Ok(None) };
         let source = match url.strip_prefix("file:") {
             Some(path) => Source::File(path.strip_prefix("//").unwrap_or(path).into()),
@@ -63,8 +65,6 @@ impl Jwks {
                          password from the URL"
                         .to_owned());
                 }
-                // As in Kafka, the truststore settings are options of the JAAS config.
-                let trusted = scope.text("sasl.jaas.config").and_then(jaas_options).unwrap_or_default();
                 ca_certificates(&trusted)?;
                 Source::Url(
                     url.ok_or("sasl.oauthbearer.jwks.endpoint.url must be an https, http or file URL")?,
@@ -183,7 +183,7 @@ fn is_local(url: &Uri) -> bool {
 
 fn ca_certificates(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {
     let ca_certificates = Stores::read(&Scope::global(trusted)).and_then(|stores| stores.server_cas());
-    ca_certificates.map_err(|reason| format!("cannot load the truststore configured in sasl.jaas.config: {reason}"))
+    ca_certificates.map_err(|reason| format!("cannot load the truststore in the JAAS options of OAUTHBEARER: {reason}"))
 }
 
 /// Downloads `url`. Redirects are not followed, because they could lead to a URL without TLS.
@@ -204,5 +204,8 @@ fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
         .get(url)
         .call()
         .and_then(|mut response| response.body_mut().with_config().limit(MAX_FILE_BYTES).read_to_vec());
-    body.map_err(|error| format!("cannot fetch the JWKS from {}: {error}", url.host().unwrap_or_default()))
+    body.map_err(|error| {
+        let reason = describe_io_error(&error.into_io());
+        format!("cannot fetch the JWKS from {}: {reason}", url.host().unwrap_or_default())
+    })
 }

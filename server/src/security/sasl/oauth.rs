@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::jwks::Jwks;
 use super::{Identity, Mechanism, SaslFailure, SaslStep, parse_gs2_header};
-use crate::security::scope::Scope;
+use crate::security::scope::{Configs, Scope};
 
 /// The error sent to the client for any rejected token. It does not reveal the reason.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
@@ -29,9 +29,10 @@ pub struct Validator {
 }
 
 impl Validator {
-    /// Creates the validator, or warns and returns `None` if no JWKS URL is configured.
-    pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Validator>, String> {
-        let Some(jwks) = Jwks::new(scope)? else {
+    /// Creates the validator, or warns and returns `None` if no JWKS URL is configured. `options` are those of the
+    /// JAAS login module.
+    pub(super) fn new(scope: &Scope<'_>, options: Configs) -> Result<Option<Validator>, String> {
+        let Some(jwks) = Jwks::new(scope, options)? else {
             tracing::warn!(
                 "OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token will be rejected"
             );
@@ -40,15 +41,16 @@ impl Validator {
         let text = |name| scope.text(name).map(str::to_owned);
         let audiences: Vec<String> =
             scope.list("sasl.oauthbearer.expected.audience").into_iter().map(str::to_owned).collect();
+        let issuer = text("sasl.oauthbearer.expected.issuer");
         if audiences.is_empty() {
-            tracing::warn!(
-                "sasl.oauthbearer.expected.audience is not set: tokens issued for other services will also be \
-                 accepted"
-            );
+            check_unverified(scope, "audience")?;
+        }
+        if issuer.is_none() {
+            check_unverified(scope, "issuer")?;
         }
         Ok(Some(Validator {
             jwks,
-            issuer: text("sasl.oauthbearer.expected.issuer"),
+            issuer,
             audiences,
             skew_ms: scope.number("sasl.oauthbearer.clock.skew.seconds") as i64 * 1000,
             user_claim: text("sasl.oauthbearer.sub.claim.name").unwrap_or_default(),
@@ -116,6 +118,18 @@ impl Validator {
             }),
         }
     }
+}
+
+/// Checks that the operator has allowed the `claim` of tokens, `audience` or `issuer`, to go unverified. A provider often
+/// signs the tokens of many services and tenants with the same keys.
+fn check_unverified(scope: &Scope<'_>, claim: &str) -> Result<(), String> {
+    let risk = format!("sasl.oauthbearer.expected.{claim} is not set, so tokens with any {claim} are accepted");
+    let opt_out = format!("sasl.oauthbearer.allow.unverified.{claim}");
+    if !scope.boolean(&opt_out) {
+        return Err(format!("{risk}; set it, or accept the risk with {opt_out}=true"));
+    }
+    tracing::warn!("{opt_out}=true: {risk}");
+    Ok(())
 }
 
 /// Authenticates a client from its OAUTHBEARER initial response.

@@ -1,26 +1,31 @@
-//! SASL/PLAIN (RFC 4616), with users defined in the listener's `sasl.jaas.config`.
+//! SASL/PLAIN (RFC 4616), with users defined in the listener's JAAS configuration.
 
 use std::collections::BTreeMap;
 
 use engine::metadata::scram::ScramMechanism::Sha256;
 
 use super::{Identity, SaslFailure, constant_time_eq};
-use crate::security::scope::{Scope, jaas_options};
+use crate::security::scope::Configs;
 
 /// Maps user names to SHA-256 password hashes. Comparing hashes takes the same time for passwords of any length.
 #[derive(Default)]
 pub struct Users(BTreeMap<String, Vec<u8>>);
 
 impl Users {
-    pub(super) fn new(scope: &Scope<'_>) -> Result<Users, String> {
-        let options = scope.text("sasl.jaas.config").and_then(jaas_options).ok_or(
-            "PLAIN has no users configured: set listener.name.NAME.plain.sasl.jaas.config to \
-             PlainLoginModule required user_NAME=\"PASSWORD\" ...;",
-        )?;
+    /// Reads the users from the options of `PlainLoginModule`, which are `None` without a JAAS configuration.
+    pub(super) fn new(options: Option<Configs>) -> Result<Users, String> {
+        let remedy = "PLAIN has no users configured: set listener.name.NAME.plain.sasl.jaas.config to \
+                      PlainLoginModule required user_NAME=\"PASSWORD\" ...; or put that into the KafkaServer section of \
+                      a JAAS file, and set KAFKA_OPTS=-Djava.security.auth.login.config=FILE";
+        let options = options.ok_or(remedy)?;
         let user = |(name, password): (&String, &String)| {
             Some((name.strip_prefix("user_")?.to_owned(), Sha256.hash(password.as_bytes())))
         };
-        Ok(Users(options.iter().filter_map(user).collect()))
+        let users: BTreeMap<_, _> = options.iter().filter_map(user).collect();
+        if users.is_empty() {
+            tracing::warn!("{remedy}");
+        }
+        Ok(Users(users))
     }
 
     pub(super) fn authenticate(&self, token: &[u8]) -> Result<Identity, SaslFailure> {

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::io::{Instant, Stream};
-use engine::protocol::messages::api_versions::ApiVersionsResponse;
 use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ErrorCode, Str};
@@ -20,6 +19,7 @@ use crate::broker::Broker;
 use crate::client::Client;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::audit::Actor;
+use crate::security::error_response::error_response;
 use crate::security::preauth::HandshakeSlot;
 use crate::security::principal::{ANONYMOUS, principal_of};
 use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
@@ -143,7 +143,6 @@ impl Authenticator {
     /// # Errors
     /// If the request is not allowed in the current SASL state.
     pub async fn reply(&mut self, broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
-        let illegal = ErrorCode::IllegalSaslState.code();
         let reply = match (&mut self.state, context.api) {
             (State::Authenticated | State::New { .. }, Api::SaslHandshake) => self.handshake(broker, context)?,
             (State::Authenticated, _) => return Err(self.reject(broker, context, "the SASL session has expired")),
@@ -152,13 +151,9 @@ impl Authenticator {
                 handlers::api_versions::api_versions(broker, context)?
             }
             (State::Exchanging { .. }, Api::SaslAuthenticate) => self.authenticate(broker, context).await?,
-            (State::Exchanging { .. }, Api::SaslHandshake) => {
-                self.reject(broker, context, "expected a SASL token but received another request");
-                context.respond(&SaslHandshakeResponse { error_code: illegal, ..Default::default() })?
-            }
-            (State::Exchanging { .. }, Api::ApiVersions) => {
-                self.reject(broker, context, "expected a SASL token but received another request");
-                context.respond(&ApiVersionsResponse { error_code: illegal, ..Default::default() })?
+            (State::Exchanging { .. }, _) => {
+                let error = self.reject(broker, context, "expected a SASL token but received another request");
+                error_response(context, ErrorCode::IllegalSaslState).ok_or(error)?
             }
             (State::Failed, _) => {
                 return Err(ConnectionError::Unauthenticated("authentication has already failed on this connection"));

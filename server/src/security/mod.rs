@@ -11,6 +11,7 @@ pub mod authentication;
 pub mod authorizer;
 pub mod certificates;
 pub mod changes;
+mod error_response;
 pub mod jaas;
 pub mod listener;
 pub mod node;

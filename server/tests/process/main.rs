@@ -21,6 +21,7 @@ mod log;
 mod log_command;
 mod metrics;
 mod operations;
+mod sasl;
 mod security;
 mod startup_errors;
 mod supervisor;

@@ -383,7 +383,7 @@ pub(crate) const SHARE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// state, and takes roughly a hundred bytes. A share consumer's acknowledgement is rejected if it would create too many
 /// ranges.
 ///
-/// The limit is rarely reached, because `group.share.partition.max.record.locks` allows at most 10,000 records in
+/// The limit is rarely reached, because `share.partition.max.record.locks` allows at most 10,000 records in
 /// flight. Only a very large batch can take a partition far beyond that.
 pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 

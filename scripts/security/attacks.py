@@ -321,7 +321,6 @@ def _(it):
 @attack("acl: discovering the id of a hidden topic", "29, no id")
 def _(it):
     it.operator.create("unseen", 1)
-    it.operator.request("UpdateFeatures", 1, {"timeoutMs": 5000, "FeatureUpdates": [{"Feature": "share.version", "MaxVersionLevel": 1, "UpgradeType": 1}]})
     it.operator.request("CreateAcls", 3, {"Creations": [{**acl("own", 3), "ResourceType": 3}]})
     asked = {"GroupId": "own", "Topics": [{"TopicName": "unseen", "Partitions": [{}]}]}
     topic = it.user("alice").request("AlterShareGroupOffsets", 0, asked)["Responses"][0]

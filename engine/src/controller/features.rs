@@ -8,8 +8,8 @@ use super::Context;
 use super::request::truncate_name;
 use crate::metadata::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS};
 use crate::metadata::features::{
-    CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, STREAMS_VERSION, find, level,
-    max_version_of, version,
+    CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, SHARE_VERSION, STREAMS_VERSION,
+    find, level, max_version_of, version,
 };
 use crate::metadata::image::MetadataImage;
 use crate::metadata::min_isr::MIN_ISR_VERSION;
@@ -105,6 +105,11 @@ fn check_corelog_version(
 pub(super) fn initial_version(max_version: Version) -> Option<MetadataRecord> {
     let record = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: max_version.level() };
     (max_version > Version::V1).then_some(record)
+}
+
+/// Returns the record that enables share groups in a new cluster. As in Kafka, an existing cluster keeps its level.
+pub(super) fn enable_share_groups() -> MetadataRecord {
+    MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 1 }
 }
 
 /// Removes per-broker values of `min.insync.replicas`, as Kafka does when ELR is enabled.
@@ -267,7 +272,7 @@ mod tests {
             (ELIGIBLE_LEADER_REPLICAS_VERSION, 0, UPGRADE),
             (STREAMS_VERSION, 1, UPGRADE),
         ] {
-            let current = find(name).map_or(0, |feature| feature.initial);
+            let current = find(name).map_or(0, |feature| feature.implicit);
             let rejected = check(name, level, upgrade_type, current).expect_err("an unsupported update is rejected");
             assert_eq!(rejected.error, ErrorCode::InvalidUpdateVersion, "{name} {level}");
         }

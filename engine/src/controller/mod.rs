@@ -297,7 +297,11 @@ impl Controller {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        let records = [MetadataRecord::Cluster { id: cluster_id().to_string() }, features::enable_min_isr_version()];
+        let records = [
+            MetadataRecord::Cluster { id: cluster_id().to_string() },
+            features::enable_min_isr_version(),
+            features::enable_share_groups(),
+        ];
         records.into_iter().chain(features::initial_version(self.settings.max_version())).collect()
     }
 

@@ -7,6 +7,9 @@
 //! The state epoch distinguishes initializations of a share partition, and the leader epoch distinguishes its leaders.
 //! A request with an older epoch of either kind is fenced.
 //!
+//! The state includes the number of completed records from the start offset on (KIP-1226), as reported by the partition
+//! leader. Records hold that number only from [`Version::V4`] on; until then it is unknown.
+//!
 //! Invariant: a state's batches are sorted, do not overlap and lie at or after its start offset. Adjacent batches
 //! differ in delivery state or count.
 
@@ -14,6 +17,7 @@ pub(crate) mod pruning;
 pub(crate) mod state;
 mod states;
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::{Context, Record, Reply, Step, Ticket};
@@ -22,6 +26,7 @@ use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 use crate::protocol::value::{decode_key, decode_value, record_type};
 use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+use crate::version::Version;
 use pruning::LogPruner;
 use state::{Batch, ShareState, combine, snapshot_record, tombstone, update_record};
 use states::ShareStateMap;
@@ -98,6 +103,8 @@ pub enum ShareAction {
         start_offset: i64,
         /// The offset ranges whose delivery state changed.
         batches: Vec<write_share_group_state::StateBatch>,
+        /// The number of offsets from `start_offset` on whose delivery is complete, if known.
+        completed: Option<i32>,
     },
     /// Deletes the share partition's state (DeleteShareGroupState).
     Delete {
@@ -105,7 +112,8 @@ pub enum ShareAction {
         /// with a higher epoch, its state is kept.
         newest_epoch: i32,
     },
-    /// Reads only the share partition's start offset, state epoch and leader epoch (ReadShareGroupStateSummary).
+    /// Reads only the share partition's start offset, epochs and number of completed records
+    /// (ReadShareGroupStateSummary).
     Summarize,
 }
 
@@ -135,7 +143,7 @@ pub struct ShareRead {
     pub batches: Vec<read_share_group_state::StateBatch>,
 }
 
-/// A share partition's start offset and epochs.
+/// A share partition's epochs and progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSummary {
     /// The epoch that the share partition was given when it was last initialized or reset.
@@ -144,6 +152,8 @@ pub struct ShareSummary {
     pub leader_epoch: i32,
     /// The share partition's start offset, or −1 if unknown.
     pub start_offset: i64,
+    /// The number of offsets from the start offset on whose delivery is complete, if known.
+    pub completed: Option<i32>,
 }
 
 /// The settings of the share coordinator.
@@ -253,9 +263,10 @@ impl ShareCoordinator {
                 ShareReply::Done(self.initialize(context, &mut step, &key, state_epoch, start_offset))
             }
             ShareAction::Read { leader_epoch } => ShareReply::Read(self.read(context, &mut step, &key, leader_epoch)),
-            ShareAction::Write { state_epoch, leader_epoch, start_offset, batches } => {
+            ShareAction::Write { state_epoch, leader_epoch, start_offset, batches, completed } => {
                 let batches = batches.iter().map(Batch::from).collect();
-                let change = StateUpdate { state_epoch, leader_epoch, start_offset, batches };
+                let completed = storable(context, completed);
+                let change = StateUpdate { state_epoch, leader_epoch, start_offset, completed, batches };
                 ShareReply::Done(self.write(context, &mut step, &key, change))
             }
             ShareAction::Delete { newest_epoch } => {
@@ -292,6 +303,7 @@ impl ShareCoordinator {
             state_epoch,
             leader_epoch: 0,
             start_offset,
+            completed: storable(context, (start_offset >= 0).then_some(0)),
             created_ms: now_ms,
             written_ms: now_ms,
             batches: Vec::new(),
@@ -324,6 +336,7 @@ impl ShareCoordinator {
                 state_epoch: existing.state_epoch,
                 leader_epoch,
                 start_offset: existing.start_offset,
+                completed: existing.completed,
                 batches: Vec::new(),
             };
             self.change(context, step, key, change);
@@ -351,8 +364,14 @@ impl ShareCoordinator {
             return Err(INVALID_BATCH_RANGE);
         }
         // A retried write can arrive after later ones. State below their start offset is already discarded, so the
-        // start offset must not move back.
+        // start offset must not move back. For the same reason, the number of completed records only grows while the
+        // start offset stays the same.
         if change.state_epoch <= existing.state_epoch {
+            change.completed = match change.start_offset.cmp(&existing.start_offset) {
+                Ordering::Less => existing.completed,
+                Ordering::Equal => change.completed.max(existing.completed),
+                Ordering::Greater => change.completed,
+            };
             change.start_offset = change.start_offset.max(existing.start_offset);
         }
         // Each new batch adds at most two batches. Compute the exact count only if that estimate exceeds the limit.
@@ -391,8 +410,9 @@ impl ShareCoordinator {
                 state_epoch: existing.state_epoch,
                 leader_epoch: existing.leader_epoch,
                 start_offset: existing.start_offset,
+                completed: existing.completed,
             },
-            None => ShareSummary { state_epoch: 0, leader_epoch: 0, start_offset: i64::from(UNKNOWN) },
+            None => ShareSummary { state_epoch: 0, leader_epoch: 0, start_offset: i64::from(UNKNOWN), completed: None },
         })
     }
 
@@ -405,7 +425,7 @@ impl ShareCoordinator {
         let existing = self.states.get(key).expect("the share partition is initialized");
         if existing.updates >= self.config.updates_per_snapshot || change.state_epoch > existing.state_epoch {
             let mut state = existing.clone();
-            state.apply(change.leader_epoch, change.start_offset, &change.batches);
+            state.apply(change.leader_epoch, change.start_offset, change.completed, &change.batches);
             state.snapshot_epoch += 1;
             state.state_epoch = if change.state_epoch == UNKNOWN { state.state_epoch } else { change.state_epoch };
             (state.created_ms, state.written_ms) = (context.wall_clock_ms, context.wall_clock_ms);
@@ -418,10 +438,11 @@ impl ShareCoordinator {
             existing.snapshot_epoch,
             change.leader_epoch,
             change.start_offset,
+            change.completed,
             &batches,
         ));
         self.states.update(key, |existing| {
-            existing.apply(change.leader_epoch, change.start_offset, &batches);
+            existing.apply(change.leader_epoch, change.start_offset, change.completed, &batches);
             existing.updates += 1;
         });
     }
@@ -509,7 +530,18 @@ struct StateUpdate {
     state_epoch: i32,
     leader_epoch: i32,
     start_offset: i64,
+    completed: Option<i32>,
     batches: Vec<Batch>,
+}
+
+/// Returns the number of completed records if the cluster's version can store it.
+fn storable(context: &Context<'_>, completed: Option<i32>) -> Option<i32> {
+    completed.filter(|_| context.version >= Version::V4)
+}
+
+/// Decodes Kafka's `DeliveryCompleteCount` field, in which −1 means unknown.
+pub fn completed_from_field(count: i32) -> Option<i32> {
+    (count >= 0).then_some(count)
 }
 
 fn check_index(key: &SharePartitionKey) -> Result<(), ShareStateError> {

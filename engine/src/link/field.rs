@@ -199,11 +199,12 @@ macro_rules! fields {
 pub(crate) use fields;
 
 /// Implements [`Field`] for an enum, encoded as a tag byte followed by the variant's fields. A tag must never be reused
-/// for another variant. A new variant has a `since` attribute before its tag.
+/// for another variant. A new variant has a `since` attribute before its tag, and a new named field has one as in
+/// [`fields!`].
 macro_rules! variants {
     ($type:ident { $(
         $(#[since($since:ident)])?
-        $code:literal => $variant:ident $(($($field:ident),*))? $({ $($named:ident),* })?
+        $code:literal => $variant:ident $(($($field:ident),*))? $({ $($(#[since($added:ident)])? $named:ident),* })?
     ),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
             fn put(&self, out: &mut $crate::link::field::Encoder) {
@@ -212,7 +213,7 @@ macro_rules! variants {
                         $(out.require($crate::version::Version::$since);)?
                         <u8 as $crate::link::field::Field>::put(&$code, out);
                         $($($crate::link::field::Field::put($field, out);)*)?
-                        $($($crate::link::field::Field::put($named, out);)*)?
+                        $($($crate::link::field::field!(put [$($added)?] $named, out);)*)?
                     })*
                 }
             }
@@ -221,7 +222,7 @@ macro_rules! variants {
                 match <u8 as $crate::link::field::Field>::get(input)? {
                     $($code $(if input.version() >= $crate::version::Version::$since)? => {
                         $($(let $field = $crate::link::field::Field::get(input)?;)*)?
-                        $($(let $named = $crate::link::field::Field::get(input)?;)*)?
+                        $($(let $named = $crate::link::field::field!(get [$($added)?] input);)*)?
                         Some($type::$variant $(($($field),*))? $({ $($named),* })?)
                     })*
                     _ => None,
@@ -234,7 +235,7 @@ macro_rules! variants {
                 $(if [$($crate::version::Version::$since)?].iter().all(|since| version >= *since) {
                     samples.extend($crate::link::samples::combine(seed, version, |_picker| {
                         $($(let $field = _picker.pick();)*)?
-                        $($(let $named = _picker.pick();)*)?
+                        $($(let $named = $crate::link::field::field!(pick [$($added)?] _picker);)*)?
                         $type::$variant $(($($field),*))? $({ $($named),* })?
                     }));
                 })*

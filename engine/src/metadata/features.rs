@@ -1,7 +1,8 @@
 //! Cluster features (KIP-584): the levels that this build supports, and the levels finalized for the cluster.
 //!
 //! A feature is listed here only when all its APIs are implemented, because clients choose their protocol by the
-//! advertised features. Each feature has an initial level for new clusters, which UpdateFeatures can change.
+//! advertised features. A feature has its implicit level until a metadata record sets another. An implicit level never
+//! changes between releases, because nodes of different releases must agree on it.
 
 use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
@@ -32,7 +33,7 @@ pub const GROUP_VERSION: &str = "group.version";
 /// The feature that enables share groups (KIP-932) at level 1.
 pub(crate) const SHARE_VERSION: &str = "share.version";
 
-/// A versioned cluster feature (KIP-584), with the levels that this build supports and the level of a new cluster.
+/// A versioned cluster feature (KIP-584), with the levels that this build supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {
     /// The feature's name in Kafka.
@@ -41,21 +42,21 @@ pub struct Feature {
     pub min: i16,
     /// The highest level that this build supports.
     pub max: i16,
-    /// The finalized level of a new cluster. Level 0 is not reported to clients.
-    pub initial: i16,
+    /// The finalized level if no metadata record sets one. Level 0 is not reported to clients.
+    pub implicit: i16,
 }
 
 /// All features, sorted by name.
 pub const FEATURES: &[Feature] = &[
-    Feature { name: ELIGIBLE_LEADER_REPLICAS_VERSION, min: 0, max: 1, initial: 1 },
-    Feature { name: GROUP_VERSION, min: 0, max: 1, initial: 1 },
-    Feature { name: KRAFT_VERSION, min: 0, max: 1, initial: 1 },
+    Feature { name: ELIGIBLE_LEADER_REPLICAS_VERSION, min: 0, max: 1, implicit: 1 },
+    Feature { name: GROUP_VERSION, min: 0, max: 1, implicit: 1 },
+    Feature { name: KRAFT_VERSION, min: 0, max: 1, implicit: 1 },
     // 7 is 3.3-IV3, 27 is 4.1-IV1.
-    Feature { name: METADATA_VERSION, min: 7, max: 27, initial: 27 },
-    // KIP-932 is a preview in Kafka 4.1, so it must be enabled explicitly.
-    Feature { name: SHARE_VERSION, min: 0, max: 1, initial: 0 },
+    Feature { name: METADATA_VERSION, min: 7, max: 27, implicit: 27 },
+    // Bootstrap stores level 1. Level 2 adds dead-letter queues (KIP-1191), which are not implemented.
+    Feature { name: SHARE_VERSION, min: 0, max: 1, implicit: 0 },
     // Version 2 is KIP-890: Produce 12, EndTxn 5 and TxnOffsetCommit 5 rely on it.
-    Feature { name: "transaction.version", min: 0, max: 2, initial: 2 },
+    Feature { name: "transaction.version", min: 0, max: 2, implicit: 2 },
 ];
 
 /// Looks up a feature by name.
@@ -92,7 +93,7 @@ pub fn max_version_of(image: &MetadataImage, id: i32) -> Option<Version> {
 /// Returns the finalized level of a feature, or 0 if the feature is unknown.
 pub fn level(image: &MetadataImage, name: &str) -> i16 {
     let finalised = image.features.get(name).copied();
-    finalised.unwrap_or_else(|| find(name).map_or(0, |feature| feature.initial))
+    finalised.unwrap_or_else(|| find(name).map_or(0, |feature| feature.implicit))
 }
 
 #[cfg(test)]
@@ -111,9 +112,14 @@ mod tests {
     }
 
     #[test]
+    fn share_groups_stay_disabled_in_a_cluster_that_never_enabled_them() {
+        assert_eq!(level(&MetadataImage::default(), SHARE_VERSION), 0);
+    }
+
+    #[test]
     fn the_table_is_sorted_and_consistent() {
         assert!(FEATURES.is_sorted_by(|a, b| a.name < b.name));
-        assert!(FEATURES.iter().all(|feature| feature.initial == 0 || feature.initial >= feature.min));
-        assert!(FEATURES.iter().all(|feature| feature.initial <= feature.max));
+        assert!(FEATURES.iter().all(|feature| feature.implicit == 0 || feature.implicit >= feature.min));
+        assert!(FEATURES.iter().all(|feature| feature.implicit <= feature.max));
     }
 }

@@ -13,13 +13,16 @@ use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::share::offsets::{Initialization, StateDeletion};
 use crate::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError};
+use crate::coordinator::share_state::{
+    ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError, ShareSummary,
+};
 use crate::coordinator::{self, CoordinatorKind, Reply};
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
 use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
-use crate::shard::message::{PartitionId, Request, SharePartitionIds};
+use crate::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
+use crate::version::Version;
 
 /// Returns true if the `share.version` feature enables share groups.
 pub fn are_enabled(core: &Core) -> bool {
@@ -104,6 +107,79 @@ pub async fn reload(core: &Core, group: &str, partitions: impl Iterator<Item = (
             // An unreachable leader finds out when its next write is fenced.
             reply.await;
         }
+    }
+}
+
+/// A share group's position in one partition, as reported by DescribeShareGroupOffsets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SharePosition {
+    /// The stored start offset, or −1 if there is none.
+    pub start_offset: i64,
+    /// The leader epoch of the partition leader that last used the share partition.
+    pub leader_epoch: i32,
+    /// The number of offsets below the high watermark whose delivery is not complete (KIP-1226), or −1 if unknown.
+    pub lag: i64,
+    /// The error of the share coordinator or the partition leader that left a value unknown, or `NONE`.
+    pub error: ErrorCode,
+}
+
+impl SharePosition {
+    const UNKNOWN: SharePosition = SharePosition { start_offset: -1, leader_epoch: 0, lag: -1, error: ErrorCode::None };
+}
+
+/// Returns the position of each share partition, in order. With `wants_lag`, also asks the partition leaders for their
+/// high watermarks. As in Kafka, a partition that does not exist has no position and no error.
+pub async fn describe(
+    core: &Core,
+    keys: &[SharePartitionKey],
+    wants_lag: bool,
+) -> Result<Vec<SharePosition>, Stopping> {
+    let mut positions = vec![SharePosition::UNKNOWN; keys.len()];
+    // The first heartbeat of any share group creates the topic.
+    if core.image().topic(CoordinatorKind::Share.topic()).is_none() {
+        return Ok(positions);
+    }
+    let replies = call_share_coordinators(core, keys, |_| ShareAction::Summarize, true).await?;
+    let wants_lag = wants_lag && features::version(&core.image()) >= Version::V4;
+    // The index of each position that needs a lag, with its start offset plus its completed records.
+    let mut progress = Vec::new();
+    for (index, (position, reply)) in positions.iter_mut().zip(replies).enumerate() {
+        match reply {
+            Ok(ShareReply::Summary(Ok(ShareSummary { start_offset, leader_epoch, completed, .. }))) => {
+                (position.start_offset, position.leader_epoch) = (start_offset, leader_epoch);
+                let completed = completed.filter(|_| wants_lag && start_offset >= 0);
+                progress.extend(completed.map(|completed| (index, start_offset.saturating_add(completed.into()))));
+            }
+            Ok(ShareReply::Summary(Err(_))) => {}
+            Ok(other) => unreachable!("unexpected reply to a share state summary: {other:?}"),
+            // NOT_COORDINATOR would tell the client that its group coordinator has moved.
+            Err(_) => position.error = ErrorCode::CoordinatorNotAvailable,
+        }
+    }
+    for chunk in progress.chunks(MAX_CONCURRENT_SHARE_STATES) {
+        let ends: Vec<_> = chunk.iter().map(|(index, _)| high_watermark(core, &keys[*index])).collect();
+        for ((index, progress), end) in chunk.iter().zip(ends) {
+            match end.await {
+                // AlterShareGroupOffsets can set a start offset beyond the end of the log.
+                Ok(end) => positions[*index].lag = end.saturating_sub(*progress).max(0),
+                Err(error) => positions[*index].error = error,
+            }
+        }
+    }
+    Ok(positions)
+}
+
+/// Asks a partition's leader for its high watermark, which needs [`Version::V4`]. The request is sent before this
+/// function returns.
+fn high_watermark(core: &Core, key: &SharePartitionKey) -> impl Future<Output = Result<i64, ErrorCode>> + use<> {
+    let id = PartitionId { topic_id: key.topic_id, partition: key.partition };
+    let latest =
+        ListOffset { id, current_leader_epoch: -1, timestamp: -1, read_committed: false, allow_follower: false };
+    let reply = core.send_to_leader(id, Request::ListOffsets(vec![latest]));
+    async move {
+        let Some(message::Reply::ListOffsets(listed)) = reply.await else { return Err(ErrorCode::LeaderNotAvailable) };
+        let listed = listed.first().ok_or(ErrorCode::LeaderNotAvailable)?;
+        if listed.error.is_error() { Err(listed.error) } else { Ok(listed.offset) }
     }
 }
 

@@ -43,7 +43,7 @@ use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::configs::broker_configs::BrokerValues;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::metadata::image::Topic;
-use crate::metadata::{MetadataDelta, MetadataImage};
+use crate::metadata::{MetadataDelta, MetadataImage, features};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
 use admission::{RegexLookups, WaitQueue};
@@ -667,6 +667,7 @@ impl Coordinators {
             now_ms,
             wall_clock_ms: self.context.io.wall_clock_ms(),
             clock_is_suspect: self.context.steady_clock.is_suspect(&self.context.io),
+            version: features::version(&self.context.image()),
             topics: &topics,
             has_space,
             max_record_bytes: max_batch_bytes.saturating_sub(BATCH_OVERHEAD),

@@ -19,7 +19,7 @@ use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::ErrorCode;
 pub use crate::record::control::EndTransactionMarker;
 use crate::record::validate::RecordError;
-pub use crate::sharing::partition::{Acknowledgement, Acquired, Span};
+pub use crate::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
 
 /// Returns the index of the shard that owns a partition, out of `shards`. A topic's partitions are assigned
 /// round-robin, starting at a shard derived from the topic id.
@@ -631,8 +631,10 @@ pub struct ShareAcquire {
     pub max_bytes: usize,
     /// Minimum bytes of records that must be available. With fewer, the share group member acquires nothing.
     pub min_bytes: usize,
-    /// Maximum records for all partitions together. The batch that reaches the limit is still acquired in full.
+    /// Maximum records for all partitions together.
     pub max_records: i64,
+    /// Whether `max_records` may be exceeded to finish a batch.
+    pub mode: AcquireMode,
     /// Preferred maximum number of records in each offset range that the share group member acquires.
     pub batch_size: i64,
     /// Id of the member's connection, unique within the broker.
@@ -679,6 +681,8 @@ pub struct ShareAcknowledge {
     pub group: String,
     /// The id of the acknowledging member.
     pub member: String,
+    /// Id of the member's connection, unique within the broker.
+    pub connection: u64,
     /// The acknowledgements for each partition, in offset order.
     pub parts: Vec<(PartitionId, Vec<Acknowledgement>)>,
 }

@@ -24,8 +24,8 @@ use super::fetch::Fetcher;
 use super::message::PartitionId;
 use super::purgatory::Readers;
 use super::upcalls::{RequestRouter, Upcall};
+use crate::io::Instant;
 use crate::io::local::Notify;
-use crate::io::{Class, Instant};
 use crate::limits::{SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::protocol::ErrorCode;
@@ -153,14 +153,15 @@ impl Shares {
         let values = image.broker_values(&self.context.settings);
         let none = BTreeMap::new();
         let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned())).unwrap_or(&none);
-        let number = |name| values.number(name);
-        let lock_ms = resource_configs::number("share.record.lock.duration.ms", settings, &values);
+        let number = |name| resource_configs::number(name, settings, &values);
+        let renewal = settings.get("share.renew.acknowledge.enable");
         let isolation = settings.get("share.isolation.level").map(|level| level.trim());
         GroupRules {
             rules: SharePartitionConfig {
-                max_deliveries: i16::try_from(number("group.share.delivery.count.limit")).unwrap_or(i16::MAX),
-                max_in_flight: number("group.share.partition.max.record.locks"),
-                lock_ms: u64::try_from(lock_ms).unwrap_or(0),
+                max_deliveries: i16::try_from(number("share.delivery.count.limit")).unwrap_or(i16::MAX),
+                max_in_flight: number("share.partition.max.record.locks"),
+                lock_ms: u64::try_from(number("share.record.lock.duration.ms")).unwrap_or(0),
+                may_renew: renewal.is_none_or(|enable| enable.trim().eq_ignore_ascii_case("true")),
             },
             read_committed: isolation == Some("read_committed"),
         }
@@ -204,11 +205,7 @@ impl Shares {
                 State::Loading | State::Failed(_) => None,
             });
             if let Some(Some((load, write))) = change {
-                let this = self.clone();
-                // `persist` logs a failure, and the records' in-memory state stays the same.
-                self.context.io.spawn(Class::Foreground, async move {
-                    let _ = this.persist(id, group, load, write).await;
-                });
+                self.persist_in_background(id, group, load, write);
             }
         }
     }

@@ -6,12 +6,17 @@
 //!
 //! Acquisitions are not persisted, so acquired records are redelivered after a crash. An acknowledgement, release or
 //! lock expiry produces a [`StateWrite`], which must be durable before the client gets a response and before those
-//! records change state again.
+//! records change state again. The renewal of a lock (KIP-1222) only moves its deadline, and is not persisted.
+//!
+//! Each write also reports how many records from the start offset on are complete, from which the group's lag is
+//! computed (KIP-1226). Records can complete without an acknowledgement, for example transaction markers and deleted
+//! records. If no other write will follow, [`SharePartition::report_progress`] produces one for them.
 //!
 //! Invariants:
 //! - Entries do not overlap, and none lies below the start offset.
 //! - An entry with a write in progress cannot be acquired or acknowledged.
 //! - No offset beyond those read from the log is acquired.
+//! - With [`AcquireMode::RecordLimit`], no more records are acquired than the member asked for.
 //!
 //! This module does no I/O and reads no clock: the caller passes in the time.
 
@@ -50,14 +55,48 @@ impl RecordState {
     fn is_final(self) -> bool {
         matches!(self, RecordState::Acknowledged | RecordState::Archived)
     }
+}
 
-    /// Returns the state that a record enters when a share consumer acknowledges it with type `kind`. The types are 0
-    /// (gap), 1 (accept), 2 (release) and 3 (reject). Returns `None` for any other value.
-    fn from_acknowledge_type(kind: i8) -> Option<RecordState> {
+/// The acknowledge type that renews a lock (KIP-1222). It is the highest type.
+pub const RENEW: i8 = 4;
+
+/// The effect of an acknowledge type on an acquired record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    /// The lock ends, and the record enters this state.
+    Unlock(RecordState),
+    /// The record stays acquired, and its lock starts again.
+    Renew,
+}
+
+impl Effect {
+    /// Decodes an acknowledge type: 0 (gap), 1 (accept), 2 (release), 3 (reject) or 4 (renew).
+    fn from_acknowledge_type(kind: i8) -> Option<Effect> {
         match kind {
-            1 => Some(RecordState::Acknowledged),
-            2 => Some(RecordState::Available),
-            0 | 3 => Some(RecordState::Archived),
+            1 => Some(Effect::Unlock(RecordState::Acknowledged)),
+            2 => Some(Effect::Unlock(RecordState::Available)),
+            0 | 3 => Some(Effect::Unlock(RecordState::Archived)),
+            RENEW => Some(Effect::Renew),
+            _ => None,
+        }
+    }
+}
+
+/// How a ShareFetch's limit on the number of records is applied (KIP-1206).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AcquireMode {
+    /// The batch in which the limit is reached is acquired in full.
+    BatchOptimized,
+    /// The limit is exact, so the records of one batch may go to several members.
+    RecordLimit,
+}
+
+impl AcquireMode {
+    /// Decodes the `ShareAcquireMode` field of a ShareFetch. Returns `None` for an unknown mode.
+    pub fn from_code(code: i8) -> Option<AcquireMode> {
+        match code {
+            0 => Some(AcquireMode::BatchOptimized),
+            1 => Some(AcquireMode::RecordLimit),
             _ => None,
         }
     }
@@ -66,12 +105,14 @@ impl RecordState {
 /// The delivery limits and lock duration of a share partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SharePartitionConfig {
-    /// Maximum number of delivery attempts per record (`group.share.delivery.count.limit`).
+    /// Maximum number of delivery attempts per record (`share.delivery.count.limit`).
     pub max_deliveries: i16,
-    /// The number of in-flight records at which no new ones are acquired (`group.share.partition.max.record.locks`).
+    /// The number of in-flight records at which no new ones are acquired (`share.partition.max.record.locks`).
     pub max_in_flight: i64,
     /// How long an acquired record stays locked, in milliseconds (`share.record.lock.duration.ms`).
     pub lock_ms: u64,
+    /// Whether members may renew their locks (`share.renew.acknowledge.enable`).
+    pub may_renew: bool,
 }
 
 /// An inclusive range of log offsets.
@@ -98,12 +139,37 @@ pub(crate) struct FetchedBatches<'a> {
     pub batches: &'a [Span],
     /// The batches that must not be delivered: transaction markers and, with read_committed, aborted batches.
     pub hidden: &'a [Span],
-    /// The maximum number of records to acquire. A soft limit, because log batches are not split to meet it.
+    /// The maximum number of records to acquire.
     pub max_records: i64,
+    /// Whether `max_records` may be exceeded to finish a batch.
+    pub mode: AcquireMode,
     /// Preferred maximum number of records in each offset range that the share group member acquires.
     pub batch_size: i64,
     /// The id of the connection that the ShareFetch request arrived on.
     pub connection: u64,
+}
+
+impl FetchedBatches<'_> {
+    /// Returns the last offset to acquire in `span` for a limit of `budget` records, which must be positive.
+    fn last_to_acquire(&self, span: Span, budget: i64) -> i64 {
+        let mut last = span.first + budget - 1;
+        match self.mode {
+            AcquireMode::BatchOptimized => {
+                let holds = self.batches.iter().find(|batch| (batch.first..=batch.last).contains(&last));
+                last = holds.map_or(last, |batch| batch.last);
+            }
+            // Hidden records do not count. Otherwise a small limit would pass an aborted transaction in many reads.
+            AcquireMode::RecordLimit => {
+                for hidden in self.hidden.iter().filter(|hidden| hidden.last >= span.first) {
+                    if hidden.first > last {
+                        break;
+                    }
+                    last += Span { first: hidden.first.max(span.first), last: hidden.last }.len();
+                }
+            }
+        }
+        last.min(span.last)
+    }
 }
 
 /// A range of records acquired by a member.
@@ -135,6 +201,8 @@ pub(crate) struct StateWrite {
     pub state_epoch: i32,
     /// The share partition's start offset before this change.
     pub start_offset: i64,
+    /// The number of offsets from `start_offset` on that will not be delivered again, including those of this change.
+    pub completed: i32,
     /// The offset ranges whose state changed.
     pub batches: Vec<write_share_group_state::StateBatch>,
 }
@@ -166,6 +234,10 @@ const TOO_MANY_ENTRIES: AcknowledgeError = AcknowledgeError(
     ErrorCode::InvalidRequest,
     "The share partition would exceed the maximum number of in-flight offset ranges.",
 );
+const RENEWAL_DISABLED: AcknowledgeError = AcknowledgeError(
+    ErrorCode::InvalidRecordState,
+    "The group does not allow lock renewal, because share.renew.acknowledge.enable is false.",
+);
 const BAD_KIND: AcknowledgeError = AcknowledgeError(ErrorCode::InvalidRequest, "Invalid acknowledge type.");
 
 /// The delivery state, delivery count and lock shared by a range of in-flight records.
@@ -174,7 +246,7 @@ struct Status {
     state: RecordState,
     deliveries: i16,
     owner: Option<Rc<str>>,
-    /// The id of the connection through which the member holding the lock acquired the records.
+    /// The id of the connection through which the member holding the lock acquired or last renewed it.
     connection: u64,
     deadline_ms: Option<u64>,
 }
@@ -230,6 +302,8 @@ pub(crate) struct SharePartition {
     earliest_ms: Option<u64>,
     /// Whether the start offset is persisted. A new group's start offset initially exists only in memory.
     is_persisted: bool,
+    /// The [progress](SharePartition::progress) that the latest write reported, or `None` if a write has failed since.
+    reported: Option<i64>,
 }
 
 impl SharePartition {
@@ -266,6 +340,7 @@ impl SharePartition {
             partition.next = batch.last_offset + 1;
         }
         partition.advance();
+        partition.reported = Some(partition.progress());
         partition
     }
 
@@ -286,8 +361,19 @@ impl SharePartition {
     /// Returns true if the share partition can be unloaded: its state is persisted, and it has no locks or writes in
     /// progress.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_persisted
-            && self.entries.values().all(|entry| entry.status.state != RecordState::Acquired && entry.change.is_none())
+        self.is_persisted && !self.has_locks_or_writes()
+    }
+
+    fn has_locks_or_writes(&self) -> bool {
+        self.entries.values().any(|entry| entry.status.state == RecordState::Acquired || entry.change.is_some())
+    }
+
+    /// Returns the start offset plus the number of later offsets that will not be delivered again. The lag is the
+    /// distance from this number to the end of the log.
+    fn progress(&self) -> i64 {
+        let entries = self.entries.iter().filter(|(_, entry)| !entry.status.state.is_final());
+        let ranges = entries.map(|(first, entry)| (first, &entry.last)).chain(&self.gaps);
+        self.next - ranges.map(|(first, last)| last - first + 1).sum::<i64>()
     }
 
     /// Returns the earliest time at which [`SharePartition::expire`] may find an expired lock.
@@ -327,7 +413,7 @@ impl SharePartition {
             }
             taken += match target {
                 Target::Entry(first) => {
-                    self.acquire_entry(first, range, fetched.max_records - taken, &lock, &mut acquired)
+                    self.acquire_entry(first, range, fetched.mode, fetched.max_records - taken, &lock, &mut acquired)
                 }
                 Target::Gap(span) => {
                     let end = self.acquire_new(span, fetched, fetched.max_records - taken, &lock, &mut acquired);
@@ -356,7 +442,13 @@ impl SharePartition {
             self.archive_acquired(*hidden);
         }
         self.advance();
-        without(acquired, fetched.hidden)
+        let acquired = without(acquired, fetched.hidden);
+        assert!(
+            fetched.mode == AcquireMode::BatchOptimized
+                || acquired.iter().map(|run| run.span.len()).sum::<i64>() <= fetched.max_records,
+            "an exact record limit is never exceeded"
+        );
+        acquired
     }
 
     /// Returns the offset ranges within `range` whose records a share group member can acquire, in offset order.
@@ -379,20 +471,20 @@ impl SharePartition {
         &mut self,
         first: i64,
         range: Span,
+        mode: AcquireMode,
         budget: i64,
         lock: &Status,
         acquired: &mut Vec<Acquired>,
     ) -> i64 {
         let InFlightEntry { last, per_offset, .. } = self.entries[&first];
         let mut span = Span { first: first.max(range.first), last: last.min(range.last) };
-        if per_offset {
-            span.last = span.last.min(span.first + budget.max(SHARE_REDELIVERY_BATCH) - 1);
-        }
-        self.split_at_span(span);
-        let entry = self
-            .entries
-            .get_mut(&span.first)
-            .expect("splitting creates an in-flight range that starts at the requested offset");
+        let max_records = match mode {
+            AcquireMode::RecordLimit => budget,
+            AcquireMode::BatchOptimized if per_offset => budget.max(SHARE_REDELIVERY_BATCH),
+            AcquireMode::BatchOptimized => span.len(),
+        };
+        span.last = span.last.min(span.first + max_records - 1);
+        let entry = self.split_at_span(span);
         let deliveries = entry.status.deliveries.saturating_add(1);
         entry.status = Status { deliveries, ..lock.clone() };
         match entry.per_offset {
@@ -404,8 +496,7 @@ impl SharePartition {
     }
 
     /// Acquires records in `span` for a share group member, and returns the last offset acquired. The records must have
-    /// no delivery state yet. Stops after `budget` records, but always finishes the record batch in which that limit is
-    /// reached.
+    /// no delivery state yet. Stops after `budget` records, or at the end of that batch, depending on the mode.
     fn acquire_new(
         &mut self,
         span: Span,
@@ -414,14 +505,9 @@ impl SharePartition {
         lock: &Status,
         acquired: &mut Vec<Acquired>,
     ) -> i64 {
-        let mut end = span.last;
-        if budget < span.len() {
-            let wanted = span.first + budget - 1;
-            let holds = fetched.batches.iter().find(|batch| (batch.first..=batch.last).contains(&wanted));
-            end = holds.map_or(wanted, |batch| batch.last).min(span.last);
-        }
+        let end = fetched.last_to_acquire(span, budget);
         let mut first = span.first;
-        if end - span.first + 1 > fetched.batch_size {
+        if fetched.mode == AcquireMode::BatchOptimized && end - span.first + 1 > fetched.batch_size {
             for batch in fetched.batches.iter().take_while(|batch| batch.first <= end) {
                 if batch.first - first >= fetched.batch_size.max(1) {
                     self.put_acquired(Span { first, last: batch.first - 1 }, lock, acquired);
@@ -452,11 +538,7 @@ impl SharePartition {
             let entry = &self.entries[&first];
             if entry.is_available() {
                 let span = Span { first: first.max(from), last: entry.last.min(range.last) };
-                self.split_at_span(span);
-                let entry = self
-                    .entries
-                    .get_mut(&span.first)
-                    .expect("splitting creates an in-flight range that starts at the requested offset");
+                let entry = self.split_at_span(span);
                 entry.status.state = RecordState::Archived;
             }
         }
@@ -510,12 +592,7 @@ impl SharePartition {
                 continue;
             }
             let span = Span { first: first.max(range.first), last: entry.last.min(range.last) };
-            self.split_at_span(span);
-            let status = &mut self
-                .entries
-                .get_mut(&span.first)
-                .expect("splitting creates an in-flight range that starts at the requested offset")
-                .status;
+            let status = &mut self.split_at_span(span).status;
             *status = Status { state: RecordState::Archived, owner: None, deadline_ms: None, ..status.clone() };
         }
     }
@@ -562,28 +639,36 @@ fn without(acquired: Vec<Acquired>, left_out: &[Span]) -> Vec<Acquired> {
 impl SharePartition {
     /// Applies a member's acknowledgements atomically. Returns the change to persist, or `None` if there is none.
     ///
+    /// A renewed lock lasts from `now_ms`, and belongs to `connection` from then on. It stays renewed if the write of
+    /// the other acknowledgements fails.
+    ///
     /// # Errors
     /// Fails if an acknowledgement is invalid or covers a record that this member has not acquired.
     pub(crate) fn acknowledge(
         &mut self,
+        now_ms: u64,
         member: &str,
+        connection: u64,
         config: &SharePartitionConfig,
         acknowledgements: &[Acknowledgement],
     ) -> Result<Option<StateWrite>, AcknowledgeError> {
-        let mut changes: Vec<(Span, RecordState)> = Vec::new();
+        let mut changes: Vec<(Span, Effect)> = Vec::new();
         for acknowledgement in acknowledgements {
             let runs = runs(acknowledgement)?;
             if acknowledgement.span.last < self.start {
                 continue;
             }
             self.check_in_flight(acknowledgement.span)?;
-            for (span, state) in runs {
+            for (span, effect) in runs {
                 let span = Span { first: span.first.max(self.start), last: span.last };
                 if span.first > span.last {
                     continue;
                 }
                 self.check_owned(span, member)?;
-                changes.push((span, state));
+                if effect == Effect::Renew && !config.may_renew {
+                    return Err(RENEWAL_DISABLED);
+                }
+                changes.push((span, effect));
             }
         }
         changes.sort_by_key(|(span, _)| span.first);
@@ -595,13 +680,34 @@ impl SharePartition {
             return Err(TOO_MANY_ENTRIES);
         }
         let mut write = self.begin_write();
-        for (span, state) in changes {
+        for (span, effect) in changes {
             for first in self.overlapping(span) {
                 let part = Span { first: first.max(span.first), last: self.entries[&first].last.min(span.last) };
-                self.change(part, state, DeliveryAttempt::Counted, config, true, &mut write);
+                match effect {
+                    Effect::Unlock(state) => {
+                        self.change(part, state, DeliveryAttempt::Counted, config, true, &mut write)
+                    }
+                    Effect::Renew => self.renew(part, connection, now_ms.saturating_add(config.lock_ms)),
+                }
             }
         }
-        Ok(finish(write))
+        Ok(self.finish_write(write))
+    }
+
+    fn renew(&mut self, span: Span, connection: u64, deadline_ms: u64) {
+        let status = &mut self.split_at_span(span).status;
+        (status.connection, status.deadline_ms) = (connection, Some(deadline_ms));
+        self.track_deadline(Some(deadline_ms));
+    }
+
+    /// Returns a write without batches if the share coordinator does not know of all completed records, and no lock
+    /// remains whose end would report them.
+    pub(crate) fn report_progress(&mut self) -> Option<StateWrite> {
+        if self.reported == Some(self.progress()) || self.has_locks_or_writes() {
+            return None;
+        }
+        let write = self.begin_write();
+        Some(self.with_progress(write))
     }
 
     /// Releases the records acquired by a share group member that has left. The attempt does not count towards their
@@ -626,7 +732,7 @@ impl SharePartition {
         for span in own {
             self.change(span, RecordState::Available, DeliveryAttempt::NotCounted, config, true, &mut write);
         }
-        finish(write)
+        self.finish_write(write)
     }
 
     /// Releases the records whose acquisition lock has expired, or archives those that have reached the delivery limit.
@@ -647,7 +753,7 @@ impl SharePartition {
             self.change(span, RecordState::Available, DeliveryAttempt::Counted, config, false, &mut write);
         }
         self.find_earliest();
-        finish(write)
+        self.finish_write(write)
     }
 
     /// Finalizes a change to the records' delivery state, now that it has been persisted. `number` identifies the
@@ -665,6 +771,7 @@ impl SharePartition {
     /// Rolls back a change to the records' delivery state that could not be persisted. `number` identifies the change.
     /// A change caused by the expiry of an acquisition lock is not rolled back.
     pub(crate) fn on_write_failed(&mut self, number: u64) {
+        self.reported = None;
         for entry in self.entries.values_mut() {
             if entry.change.as_ref().is_some_and(|(change, _)| *change == number)
                 && let Some((_, Some(before))) = entry.change.take()
@@ -707,8 +814,21 @@ impl SharePartition {
             // The start offset before this change. Kafka's persisted value also lags by one write, which its tools
             // show.
             start_offset: self.start,
+            completed: 0,
             batches: Vec::new(),
         }
+    }
+
+    /// Returns `write`, unless it changes no records.
+    fn finish_write(&mut self, write: StateWrite) -> Option<StateWrite> {
+        (!write.batches.is_empty()).then(|| self.with_progress(write))
+    }
+
+    fn with_progress(&mut self, write: StateWrite) -> StateWrite {
+        let progress = self.progress();
+        assert!(progress >= write.start_offset, "every record that awaits delivery lies at or after the start offset");
+        self.reported = Some(progress);
+        StateWrite { completed: i32::try_from(progress - write.start_offset).unwrap_or(i32::MAX), ..write }
     }
 
     fn change(
@@ -720,11 +840,7 @@ impl SharePartition {
         can_roll_back: bool,
         write: &mut StateWrite,
     ) {
-        self.split_at_span(span);
-        let entry = self
-            .entries
-            .get_mut(&span.first)
-            .expect("splitting creates an in-flight range that starts at the requested offset");
+        let entry = self.split_at_span(span);
         let before = entry.status.clone();
         let is_spent = before.deliveries >= config.max_deliveries && count == DeliveryAttempt::Counted;
         let state = if state == RecordState::Available && is_spent { RecordState::Archived } else { state };
@@ -769,26 +885,22 @@ impl SharePartition {
     }
 }
 
-/// Splits a share consumer's acknowledgement into runs of consecutive offsets that all move to the same delivery state.
-fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, AcknowledgeError> {
+/// Splits a share consumer's acknowledgement into runs of consecutive offsets on which it has the same effect.
+fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, Effect)>, AcknowledgeError> {
     let Acknowledgement { span, kinds } = acknowledgement;
-    let states: Option<Vec<RecordState>> = kinds.iter().map(|kind| RecordState::from_acknowledge_type(*kind)).collect();
-    let states = states.filter(|states| !states.is_empty()).ok_or(BAD_KIND)?;
-    if states.len() == 1 {
-        return Ok(vec![(*span, states[0])]);
+    let effects: Option<Vec<Effect>> = kinds.iter().map(|kind| Effect::from_acknowledge_type(*kind)).collect();
+    let effects = effects.filter(|effects| !effects.is_empty()).ok_or(BAD_KIND)?;
+    if effects.len() == 1 {
+        return Ok(vec![(*span, effects[0])]);
     }
-    let mut runs: Vec<(Span, RecordState)> = Vec::new();
-    for (at, state) in (span.first..=span.last).zip(states) {
+    let mut runs: Vec<(Span, Effect)> = Vec::new();
+    for (at, effect) in (span.first..=span.last).zip(effects) {
         match runs.last_mut() {
-            Some((run, of)) if *of == state => run.last = at,
-            _ => runs.push((Span { first: at, last: at }, state)),
+            Some((run, of)) if *of == effect => run.last = at,
+            _ => runs.push((Span { first: at, last: at }, effect)),
         }
     }
     Ok(runs)
-}
-
-fn finish(write: StateWrite) -> Option<StateWrite> {
-    (!write.batches.is_empty()).then_some(write)
 }
 
 /// Lookup, splitting and removal of the ranges of in-flight records.
@@ -806,8 +918,8 @@ impl SharePartition {
     }
 
     /// Splits the range of in-flight records that contains `span`, so that `span` becomes a range of its own. Delivery
-    /// state is stored per range, so the state of `span` can then change separately.
-    fn split_at_span(&mut self, span: Span) {
+    /// state is stored per range, so the state of `span` can then change separately. Returns that range.
+    fn split_at_span(&mut self, span: Span) -> &mut InFlightEntry {
         let (first, whole) = self
             .entries
             .range(..=span.first)
@@ -818,17 +930,17 @@ impl SharePartition {
             span.first <= span.last && span.last <= whole.last,
             "the offsets to split off must lie within a single in-flight range"
         );
-        if (first, whole.last) == (span.first, span.last) {
-            return;
+        if (first, whole.last) != (span.first, span.last) {
+            let part = |last| InFlightEntry { last, per_offset: true, ..whole.clone() };
+            if first < span.first {
+                self.entries.insert(first, part(span.first - 1));
+            }
+            self.entries.insert(span.first, part(span.last));
+            if whole.last > span.last {
+                self.entries.insert(span.last + 1, part(whole.last));
+            }
         }
-        let part = |last| InFlightEntry { last, per_offset: true, ..whole.clone() };
-        if first < span.first {
-            self.entries.insert(first, part(span.first - 1));
-        }
-        self.entries.insert(span.first, part(span.last));
-        if whole.last > span.last {
-            self.entries.insert(span.last + 1, part(whole.last));
-        }
+        self.entries.get_mut(&span.first).expect("splitting creates a range that starts at the requested offset")
     }
 
     /// Advances the start offset past acknowledged and archived records.

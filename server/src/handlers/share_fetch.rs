@@ -3,7 +3,8 @@
 //!
 //! The share session ([`ShareSessions`]) determines the partitions. Records are acquired from one shard after another,
 //! within the client's limits. If there are none, the handler waits for a shard to report that some may be available. A
-//! request's acknowledgements are sent before it acquires records, and are durable before it responds.
+//! request's acknowledgements are sent before it acquires records, and are durable before it responds. A
+//! ShareFetch that renews locks (KIP-1222) acquires nothing and does not wait.
 //!
 //! Invariant: a member's acquired records are released when its session ends, whether by a final request or by a
 //! disconnect.
@@ -30,8 +31,8 @@ use engine::protocol::messages::share_fetch::{
 };
 use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
-    Acknowledgement, PartitionId, Reply, Request, ShareAcknowledge, ShareAcquire, ShareAcquired, ShareAwait,
-    SharePartitionIds, ShareRejection, Span, owner,
+    Acknowledgement, AcquireMode, PartitionId, RENEW, Reply, Request, ShareAcknowledge, ShareAcquire, ShareAcquired,
+    ShareAwait, SharePartitionIds, ShareRejection, Span, owner,
 };
 use engine::sharing::session::{
     FINAL_EPOCH, Key, SessionKey, ShareFetchAction, ShareResultSummary, ShareSessionRequest,
@@ -45,9 +46,6 @@ use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{authorize, reauthorize};
 use crate::security::authorizer::{Operation, Resource};
-
-/// The highest valid acknowledgement type (Reject).
-const MAX_ACKNOWLEDGE_TYPE: i8 = 3;
 
 /// Authorizes the client, validates the group and member ids, and returns the share session key.
 fn session_key(
@@ -92,6 +90,13 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         Ok(session) => session,
         Err(error) => return reject(error),
     };
+    let mode = match check_fetch(&request) {
+        Ok(mode) => mode,
+        Err(reason) => {
+            let (error_code, error_message) = (ErrorCode::InvalidRequest.code(), Some(reason.into()));
+            return context.respond(&ShareFetchResponse { error_code, error_message, ..Default::default() });
+        }
+    };
     let deadline = context.client.fetch_deadline(broker.io().now(), request.max_wait_ms);
     let opened =
         broker.share_sessions.borrow_mut().begin(session_request(&request, &session, context.client.connection_id));
@@ -107,9 +112,11 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         }
         Err(error) => return reject(error),
     };
-    let acknowledging = start_acknowledging(broker, context, &session, &acknowledged_in_fetch(&request)).await;
+    let acknowledging =
+        start_acknowledging(broker, context, &session, &acknowledged_in_fetch(&request), request.is_renew_ack).await;
     let image = broker.image();
-    let mut in_flight = InFlightShareFetch::new(broker, context, &request, &session, &wanted).await;
+    let fetched = if request.is_renew_ack { &[] } else { &wanted[..] };
+    let mut in_flight = InFlightShareFetch::new(broker, context, &request, mode, &session, fetched).await;
     in_flight.acquire_until(context, deadline).await?;
     let acknowledged = acknowledging.results().await?;
     // Permissions may have been revoked during the wait. The acquired records return to the group when their locks are
@@ -133,6 +140,24 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let response = context.respond(&response)?;
     in_flight.memory.force_settle(bytes);
     Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..response })
+}
+
+/// Validates the fields that version 2 adds, and returns the acquire mode or the message for INVALID_REQUEST.
+fn check_fetch(request: &ShareFetchRequest<'_>) -> Result<AcquireMode, &'static str> {
+    let limits = [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records];
+    if request.is_renew_ack && limits != [0; 4] {
+        return Err("MaxWaitMs, MinBytes, MaxBytes and MaxRecords must be 0 if IsRenewAck is true.");
+    }
+    AcquireMode::from_code(request.share_acquire_mode)
+        .ok_or("ShareAcquireMode must be 0 (batch-optimized) or 1 (record-limit).")
+}
+
+/// Returns how long the group's records stay locked after they are acquired or renewed, in milliseconds.
+fn lock_ms(broker: &Broker, group: &str) -> i32 {
+    let (image, none) = (broker.image(), BTreeMap::new());
+    let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned())).unwrap_or(&none);
+    let values = image.broker_values(broker.settings());
+    i32::try_from(resource_configs::number("share.record.lock.duration.ms", settings, &values)).unwrap_or(i32::MAX)
 }
 
 /// Rechecks the ACLs for a ShareFetch that has been waiting. Returns an authorization error if the client has lost read
@@ -213,6 +238,7 @@ async fn start_acknowledging(
     context: &RequestContext,
     session: &SessionKey,
     requested: &RequestedAcks,
+    is_renew_ack: bool,
 ) -> PendingAcks {
     let mut acknowledging = PendingAcks { results: Vec::new(), in_flight: Vec::new() };
     if requested.iter().all(|(_, batches)| batches.is_empty()) {
@@ -225,7 +251,7 @@ async fn start_acknowledging(
     for (key, batches) in requested {
         yield_budget.spend(1).await;
         let found = match image.topics.contains_key(&key.0) {
-            true => check(batches).and_then(|()| find(broker, context, &image, *key)),
+            true => check(batches, is_renew_ack).and_then(|()| find(broker, context, &image, *key)),
             false => Err(ErrorCode::UnknownTopicId),
         };
         let result = match found {
@@ -243,23 +269,25 @@ async fn start_acknowledging(
         acknowledging.results.retain(|(_, result)| result.is_err());
     }
     let (group, member) = (&session.group, &session.member);
+    let connection = global_connection_id(broker, context.client.connection_id);
     for ShardParts { shard, positions, parts } in fan_out.into_groups() {
-        let request = ShareAcknowledge { group: group.clone(), member: member.clone(), parts };
+        let request = ShareAcknowledge { group: group.clone(), member: member.clone(), connection, parts };
         acknowledging.in_flight.push((positions, broker.core.request(shard, Request::ShareAcknowledge(request))));
     }
     acknowledging
 }
 
 /// Checks that a share consumer's acknowledgement batches are well formed: valid offset ranges, ascending order and
-/// known types. Does not look at the state of the share partition.
-fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
+/// known types. A renewal is valid only in a request that sets `IsRenewAck`. Does not look at the state of the share
+/// partition.
+fn check(batches: &[Acknowledgement], is_renew_ack: bool) -> Result<(), ErrorCode> {
     let mut last = -1;
     for Acknowledgement { span, kinds } in batches {
         let is_valid = span.first <= span.last
             && span.first >= last
             && !kinds.is_empty()
             && (kinds.len() == 1 || span.last.checked_sub(span.first) == Some(kinds.len() as i64 - 1))
-            && kinds.iter().all(|kind| (0..=MAX_ACKNOWLEDGE_TYPE).contains(kind));
+            && kinds.iter().all(|kind| (0..RENEW).contains(kind) || (*kind == RENEW && is_renew_ack));
         if !is_valid {
             return Err(ErrorCode::InvalidRequest);
         }
@@ -308,6 +336,7 @@ struct InFlightShareFetch<'a> {
     max_bytes: usize,
     min_bytes: usize,
     max_records: i64,
+    mode: AcquireMode,
     batch_size: i64,
     connection: u64,
     lock_ms: i32,
@@ -320,6 +349,7 @@ impl<'a> InFlightShareFetch<'a> {
         broker: &'a Broker,
         context: &RequestContext,
         request: &ShareFetchRequest<'_>,
+        mode: AcquireMode,
         session: &'a SessionKey,
         wanted: &[Key],
     ) -> InFlightShareFetch<'a> {
@@ -337,10 +367,6 @@ impl<'a> InFlightShareFetch<'a> {
         }
         let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes).min(max);
-        let values = image.broker_values(broker.settings());
-        let none = BTreeMap::new();
-        let settings = image.resource_configs.get(&(ResourceKind::Group, session.group.clone())).unwrap_or(&none);
-        let lock_ms = resource_configs::number("share.record.lock.duration.ms", settings, &values);
         let groups = fan_out.into_groups();
         InFlightShareFetch {
             broker,
@@ -351,9 +377,10 @@ impl<'a> InFlightShareFetch<'a> {
             max_bytes,
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_records: request.max_records.into(),
+            mode,
             batch_size: request.batch_size.into(),
             connection: global_connection_id(broker, context.client.connection_id),
-            lock_ms: i32::try_from(lock_ms).unwrap_or(i32::MAX),
+            lock_ms: lock_ms(broker, &session.group),
             memory: RecordMemory::new(broker.core.memory_budget()),
         }
     }
@@ -409,6 +436,7 @@ impl<'a> InFlightShareFetch<'a> {
                 max_bytes: bytes_left,
                 min_bytes,
                 max_records: records_left,
+                mode: self.mode,
                 batch_size: self.batch_size,
                 connection: self.connection,
             };
@@ -622,7 +650,8 @@ pub async fn acknowledge(broker: &Rc<Broker>, context: &RequestContext) -> Resul
     let requested: RequestedAcks = partitions
         .map(|(topic, part)| ((topic, part.partition_index), part.acknowledgement_batches.iter().map(batch).collect()))
         .collect();
-    let results = start_acknowledging(broker, context, &session, &requested).await.results().await?;
+    let results =
+        start_acknowledging(broker, context, &session, &requested, request.is_renew_ack).await.results().await?;
     if epoch == FINAL_EPOCH {
         close(broker, &session);
     }
@@ -647,7 +676,13 @@ pub async fn acknowledge(broker: &Rc<Broker>, context: &RequestContext) -> Resul
     let response = |(topic_id, partitions)| ShareAcknowledgeTopicResponse { topic_id, partitions };
     let responses = topics.topics.into_iter().map(response).collect();
     let node_endpoints = leaders.share_acknowledge_endpoints();
-    context.respond(&ShareAcknowledgeResponse { responses, node_endpoints, ..Default::default() })
+    let acquisition_lock_timeout_ms = lock_ms(broker, &session.group);
+    context.respond(&ShareAcknowledgeResponse {
+        acquisition_lock_timeout_ms,
+        responses,
+        node_endpoints,
+        ..Default::default()
+    })
 }
 
 /// Converts a per-core connection id to one that is unique across the broker.
@@ -700,7 +735,7 @@ mod tests {
             // A batch may start at the previous batch's last offset.
             vec![batch(0, 2, &[1]), batch(2, 4, &[1])],
         ] {
-            assert_eq!(check(&valid), Ok(()), "{valid:?}");
+            assert_eq!(check(&valid, false), Ok(()), "{valid:?}");
         }
         for invalid in [
             vec![batch(4, 3, &[1])],
@@ -710,13 +745,13 @@ mod tests {
             vec![batch(0, 0, &[-1])],
             vec![batch(5, 9, &[1]), batch(0, 4, &[1])],
         ] {
-            assert_eq!(check(&invalid), Err(ErrorCode::InvalidRequest), "{invalid:?}");
+            assert_eq!(check(&invalid, false), Err(ErrorCode::InvalidRequest), "{invalid:?}");
         }
     }
 
     #[test]
     fn acknowledgement_range_whose_length_overflows_is_rejected() {
         let batch = Acknowledgement { span: Span { first: -1, last: i64::MAX }, kinds: vec![1, 1] };
-        assert_eq!(check(&[batch]), Err(ErrorCode::InvalidRequest));
+        assert_eq!(check(&[batch], false), Err(ErrorCode::InvalidRequest));
     }
 }

@@ -12,10 +12,11 @@ use std::sync::Arc;
 
 use engine::coordinator::group::consumer::GroupError;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply};
+use engine::coordinator::share_state::SharePartitionKey;
 use engine::io::YieldBudget;
 use engine::metadata::image::MetadataImage;
 use engine::node;
+use engine::node::share_groups::SharePosition;
 use engine::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponse,
     AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
@@ -37,6 +38,9 @@ use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
+/// The first version of DescribeShareGroupOffsets that reports the lag (KIP-1226).
+const LAG_VERSION: i16 = 1;
+
 /// Returns Kafka's default message for an error code.
 fn default_message(error: ErrorCode) -> &'static str {
     match error {
@@ -45,6 +49,9 @@ fn default_message(error: ErrorCode) -> &'static str {
         ErrorCode::NonEmptyGroup => "The group is not empty.",
         ErrorCode::GroupIdNotFound => "The group id does not exist.",
         ErrorCode::UnknownTopicOrPartition => "This server does not host this topic-partition.",
+        ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower | ErrorCode::OffsetNotAvailable => {
+            "The leader of the partition is not available."
+        }
         ErrorCode::TopicAuthorizationFailed
         | ErrorCode::GroupAuthorizationFailed
         | ErrorCode::ClusterAuthorizationFailed => denial_message(error),
@@ -52,7 +59,7 @@ fn default_message(error: ErrorCode) -> &'static str {
     }
 }
 
-/// Handles DescribeShareGroupOffsets: returns the start offsets of each group's share partitions.
+/// Handles DescribeShareGroupOffsets: returns the start offset and lag of each group's share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
@@ -131,7 +138,7 @@ async fn describe_group(
             }
         }
     }
-    topics.extend(read_offsets(broker, group, wanted).await?);
+    topics.extend(read_offsets(broker, group, wanted, context.version >= LAG_VERSION).await?);
     topics.extend(hidden);
     let (group_id, topics) = (group.to_owned().into(), topics.into());
     Ok(DescribeShareGroupOffsetsResponseGroup { group_id, topics, ..Default::default() })
@@ -160,31 +167,25 @@ async fn read_offsets(
     broker: &Broker,
     group: &str,
     wanted: Vec<(Uuid, String, Vec<i32>)>,
+    wants_lag: bool,
 ) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic<'static>>, ConnectionError> {
     let group: Arc<str> = group.into();
     let key = |topic_id: Uuid, partition: i32| SharePartitionKey { group: group.clone(), topic_id, partition };
     let keys: Vec<SharePartitionKey> =
         wanted.iter().flat_map(|(id, _, partitions)| partitions.iter().map(|index| key(*id, *index))).collect();
-    let mut responses =
-        node::share_groups::call_share_coordinators(&broker.core, &keys, |_| ShareAction::Summarize, true)
-            .await?
-            .into_iter();
-    let mut partition = |partition_index: i32| {
-        let summary = match responses.next() {
-            Some(Ok(ShareReply::Summary(Ok(summary)))) => Some(summary),
-            _ => None,
-        };
-        DescribeShareGroupOffsetsResponsePartition {
-            partition_index,
-            start_offset: summary.map_or(-1, |summary| summary.start_offset),
-            leader_epoch: summary.map_or(0, |summary| summary.leader_epoch),
-            ..Default::default()
-        }
+    let mut positions = node::share_groups::describe(&broker.core, &keys, wants_lag).await?.into_iter();
+    let partition = |(partition_index, position): (i32, SharePosition)| DescribeShareGroupOffsetsResponsePartition {
+        partition_index,
+        start_offset: position.start_offset,
+        leader_epoch: position.leader_epoch,
+        lag: position.lag,
+        error_code: position.error.code(),
+        error_message: position.error.is_error().then(|| default_message(position.error).into()),
     };
     let topic = |(topic_id, name, partitions): (Uuid, String, Vec<i32>)| DescribeShareGroupOffsetsResponseTopic {
         topic_name: name.into(),
         topic_id,
-        partitions: partitions.into_iter().map(&mut partition).collect(),
+        partitions: partitions.into_iter().zip(&mut positions).map(partition).collect(),
     };
     Ok(wanted.into_iter().map(topic).collect())
 }

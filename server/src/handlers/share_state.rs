@@ -7,7 +7,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareStateError};
+use engine::coordinator::share_state::{
+    ShareAction, SharePartitionKey, ShareReply, ShareStateError, completed_from_field,
+};
 use engine::node;
 use engine::protocol::messages::{
     delete_share_group_state as delete_api, initialize_share_group_state as initialize_api,
@@ -176,6 +178,7 @@ pub async fn write(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         leader_epoch: requested.leader_epoch,
         start_offset: requested.start_offset,
         batches: requested.state_batches.clone(),
+        completed: completed_from_field(requested.delivery_complete_count),
     };
     let replies = authorize_and_send(broker, context, &request.group_id, &requested, action).await?;
     let result = |(partition, reply)| {
@@ -216,7 +219,7 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     context.respond(&DeleteShareGroupStateResponse { results: results.collect() })
 }
 
-/// Handles ReadShareGroupStateSummary: returns the start offset and epochs of share partitions.
+/// Handles ReadShareGroupStateSummary: returns the epochs and progress of share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
@@ -236,6 +239,7 @@ pub async fn summarize(broker: &Rc<Broker>, context: &RequestContext) -> Result<
             state_epoch: summary.state_epoch,
             leader_epoch: summary.leader_epoch,
             start_offset: summary.start_offset,
+            delivery_complete_count: summary.completed.unwrap_or(-1),
             ..Default::default()
         },
         Ok(ShareReply::Summary(Err(api_error))) => {

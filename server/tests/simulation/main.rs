@@ -77,6 +77,13 @@ const COORDINATORS: WorkloadSpec = WorkloadSpec {
     min_acknowledged: coordinators::MIN_ACKNOWLEDGED,
     corrupts_disk: false,
 };
+/// A share group.
+const SHARING: WorkloadSpec = WorkloadSpec {
+    test: "share_group_keeps_locks_and_limits",
+    run_seed: replicated::sharing::single_node::run_seed,
+    min_acknowledged: replicated::sharing::single_node::MIN_ACCEPTED,
+    corrupts_disk: false,
+};
 
 /// A cluster of three brokers.
 const THREE_BROKERS: WorkloadSpec = WorkloadSpec {
@@ -194,6 +201,11 @@ mod node_seeds {
     #[test]
     fn tiered_node_survives_store_faults() {
         check_workload(TIERED_NODE, 12);
+    }
+
+    #[test]
+    fn share_group_keeps_locks_and_limits() {
+        check_workload(SHARING, 20);
     }
 
     #[test]

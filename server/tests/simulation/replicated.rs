@@ -15,7 +15,7 @@ mod rolling;
 mod router;
 mod scenarios;
 mod scripted;
-mod sharing;
+pub(crate) mod sharing;
 mod stalls;
 pub(crate) mod tiered;
 pub(crate) mod unsafe_recovery;
@@ -146,10 +146,9 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
         ("records in transactions", known.in_transactions),
         ("commits of members", commits),
         ("assignments", assignments),
-        ("records accepted in a share group", clients.deliveries.borrow().accepted),
         ("records lost to unclean elections", known.overwritten),
     ];
-    tally.extend(counts.into_iter().filter(|(_, count)| *count > 0));
+    tally.extend(counts.into_iter().chain(clients.deliveries.borrow().tally()).filter(|(_, count)| *count > 0));
     Outcome {
         summary: Summary { acknowledged: known.acknowledged, read: known.read, sent: known.acknowledged },
         crashes: nemesis.crashes,
@@ -167,6 +166,7 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
 /// snapshots.
 fn broker_options(rng: &mut TestRng) -> BrokerOptions {
     let session_ms = crate::reconciling::SESSION_MS.to_string();
+    let lock_ms = sharing::LOCK_MS.to_string();
     let settings = [
         ("log.cleaner.backoff.ms", "100"),
         ("log.retention.check.interval.ms", "200"),
@@ -182,7 +182,7 @@ fn broker_options(rng: &mut TestRng) -> BrokerOptions {
         ("group.consumer.min.session.timeout.ms", "200"),
         ("group.consumer.session.timeout.ms", &session_ms),
         ("group.share.min.record.lock.duration.ms", "1000"),
-        ("group.share.record.lock.duration.ms", "1000"),
+        ("group.share.record.lock.duration.ms", &lock_ms),
         ("group.share.delivery.count.limit", "10"),
         // Clocks may jump by a year.
         ("offsets.retention.minutes", "2147483647"),

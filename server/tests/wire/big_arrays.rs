@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::admin::feature;
 use crate::harness::{Client, TestBroker};
 use engine::io::TIME_SLICE;
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
@@ -172,7 +171,6 @@ fn lists() {
 #[test]
 fn share_partitions() {
     run_client(|mut client| async move {
-        assert_eq!(client.request(&feature("share.version", 1, 1), 2).await.error_code, 0);
         for ids in many_ids() {
             let (group_id, member_id) = (Some("g".into()), Some(Uuid([7; 16]).to_string().into()));
             let fetched = |id: &Uuid| FetchTopic { topic_id: *id, partitions: vec![FetchPartition::default()] };
@@ -192,7 +190,8 @@ fn share_partitions() {
             let batch = share_batch();
             let mut topics: Vec<AcknowledgeTopic> = ids.iter().map(acknowledged).collect();
             topics.iter_mut().for_each(|topic| topic.partitions[0].acknowledgement_batches = vec![batch.clone()]);
-            let request = ShareAcknowledgeRequest { group_id, member_id, share_session_epoch: 1, topics };
+            let request =
+                ShareAcknowledgeRequest { group_id, member_id, share_session_epoch: 1, topics, is_renew_ack: false };
             let reply = client.request(&request, 1).await;
             assert_eq!((reply.error_code, reply.responses.len()), (0, distinct(&ids)));
             let parts: Vec<_> = reply.responses.iter().flat_map(|topic| &topic.partitions).collect();

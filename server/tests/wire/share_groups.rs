@@ -1,5 +1,8 @@
 //! Share group tests on a simulated broker: record delivery, acknowledgements and durability across power loss.
 
+mod lag;
+mod locks;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnReques
 use engine::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
+use engine::protocol::messages::api_versions::ApiVersionsRequest;
 use engine::protocol::messages::delete_groups::DeleteGroupsRequest;
 use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use engine::protocol::messages::delete_share_group_offsets::{
@@ -17,7 +21,7 @@ use engine::protocol::messages::delete_share_group_offsets::{
 };
 use engine::protocol::messages::describe_groups::DescribeGroupsRequest;
 use engine::protocol::messages::describe_share_group_offsets::{
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
 };
 use engine::protocol::messages::end_txn::EndTxnRequest;
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
@@ -45,10 +49,7 @@ use crate::harness::{Client, TestBroker};
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
-
-async fn enable(client: &mut Client) {
-    assert_eq!(client.request(&feature("share.version", 1, 1), 2).await.error_code, 0);
-}
+const RENEW: i8 = 4;
 
 /// Sends FindCoordinator, which creates `__consumer_offsets`.
 async fn find_coordinator(client: &mut Client) {
@@ -57,6 +58,11 @@ async fn find_coordinator(client: &mut Client) {
 }
 
 async fn configure(client: &mut Client, settings: &[(&str, &str)]) {
+    assert_eq!(try_configure(client, settings).await, 0);
+}
+
+/// Sets configs of the group, and returns the error code.
+async fn try_configure(client: &mut Client, settings: &[(&str, &str)]) -> i16 {
     let configs = settings.iter().map(|(name, value)| AlterableConfig {
         name: (*name).into(),
         config_operation: 0,
@@ -64,7 +70,7 @@ async fn configure(client: &mut Client, settings: &[(&str, &str)]) {
     });
     let resource = AlterConfigsResource { resource_type: 32, resource_name: "g".into(), configs: configs.collect() };
     let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-    assert_eq!(client.request(&request, 1).await.responses[0].error_code, 0);
+    client.request(&request, 1).await.responses[0].error_code
 }
 
 async fn append(client: &mut Client, topic: &str, partition: i32, batch: Vec<u8>, transactional: bool) {
@@ -104,12 +110,14 @@ struct Member {
     epoch: i32,
     session: i32,
     topic: Uuid,
+    /// The version of ShareFetch and ShareAcknowledge.
+    version: i16,
 }
 
 impl Member {
     async fn connect(io: &Io, address: SocketAddr, number: u8, topic: Uuid) -> Member {
         let client = Client::connect(io, address, "member").await;
-        Member { client, io: io.clone(), id: Uuid([number; 16]).to_string(), epoch: 0, session: 0, topic }
+        Member { client, io: io.clone(), id: Uuid([number; 16]).to_string(), epoch: 0, session: 0, topic, version: 1 }
     }
 
     /// Joins and waits for partitions.
@@ -169,12 +177,12 @@ impl Member {
             max_records: 500,
             batch_size: 500,
             topics: if partitions.is_empty() { Vec::new() } else { vec![topic] },
-            forgotten_topics_data: Vec::new(),
+            ..Default::default()
         }
     }
 
     async fn send_fetch(&mut self, request: ShareFetchRequest<'static>) -> Result<Vec<AcquiredRange>, E> {
-        let reply = self.client.request(&request, 1).await;
+        let reply = self.client.request(&request, self.version).await;
         if reply.error_code != 0 {
             return Err(E::from_code(reply.error_code).expect("the error code is a known Kafka code"));
         }
@@ -201,7 +209,13 @@ impl Member {
         self.send_fetch(request).await.expect("the share session is valid")
     }
 
-    async fn acknowledge(&mut self, partition: i32, first: i64, last: i64, kinds: &[i8]) -> E {
+    fn acknowledge_request(
+        &self,
+        partition: i32,
+        first: i64,
+        last: i64,
+        kinds: &[i8],
+    ) -> ShareAcknowledgeRequest<'static> {
         let batch = share_acknowledge::AcknowledgementBatch {
             first_offset: first,
             last_offset: last,
@@ -212,13 +226,21 @@ impl Member {
             acknowledgement_batches: vec![batch],
         };
         let topic = share_acknowledge::AcknowledgeTopic { topic_id: self.topic, partitions: vec![part] };
-        let request = ShareAcknowledgeRequest {
+        ShareAcknowledgeRequest {
             group_id: Some("g".into()),
             member_id: Some(self.id.clone().into()),
             share_session_epoch: self.session,
+            is_renew_ack: self.version >= 2 && kinds.contains(&RENEW),
             topics: vec![topic],
-        };
-        let reply = self.client.request(&request, 1).await;
+        }
+    }
+
+    async fn acknowledge(&mut self, partition: i32, first: i64, last: i64, kinds: &[i8]) -> E {
+        self.send_acknowledge(self.acknowledge_request(partition, first, last, kinds)).await
+    }
+
+    async fn send_acknowledge(&mut self, request: ShareAcknowledgeRequest<'static>) -> E {
+        let reply = self.client.request(&request, self.version).await;
         assert_eq!(reply.error_code, 0);
         self.session += 1;
         E::from_code(reply.responses[0].partitions[0].error_code).expect("the error code is a known Kafka code")
@@ -241,8 +263,7 @@ impl Member {
 
 const EARLIEST: (&str, &str) = ("share.auto.offset.reset", "earliest");
 
-/// Starts a broker with share groups enabled, the given group `settings`, and a topic with `records` records per
-/// partition.
+/// Starts a broker with the given group `settings`, and a topic with `records` records per partition.
 fn broker(seed: u64, partitions: i32, records: usize, settings: &'static [(&str, &str)]) -> (TestBroker, Uuid) {
     broker_with(seed, partitions, records, settings, &[])
 }
@@ -259,7 +280,6 @@ fn broker_with(
     let broker = TestBroker::new(seed, &configs);
     let topic = broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        enable(&mut client).await;
         find_coordinator(&mut client).await;
         configure(&mut client, settings).await;
         let topic = client.create_topic("t", partitions).await;
@@ -274,8 +294,22 @@ fn broker_with(
 }
 
 #[test]
-fn there_are_no_share_groups_before_they_are_finalised() {
-    TestBroker::new(1, &[]).run_client(|io, address| async move {
+fn share_groups_are_enabled_in_a_new_cluster_and_can_be_disabled() {
+    let broker = TestBroker::new(1, &[]);
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "c").await;
+        let (client_software_name, client_software_version) = ("test".into(), "1".into());
+        #[allow(clippy::needless_update, reason = "later versions add fields")]
+        let request = ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() };
+        let versions = client.request(&request, 4).await;
+        let finalized = versions.finalized_features.iter().find(|feature| &*feature.name == "share.version");
+        assert_eq!(finalized.map(|feature| feature.max_version_level), Some(1));
+        let dead_letter_queues = client.request(&feature("share.version", 2, 1), 2).await;
+        assert_eq!(dead_letter_queues.error_code, E::InvalidUpdateVersion.code());
+        assert_eq!(client.request(&feature("share.version", 0, 2), 2).await.error_code, 0);
+    });
+    broker.restart();
+    broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let unsupported = E::UnsupportedVersion.code();
         let heartbeat = ShareGroupHeartbeatRequest {
@@ -298,7 +332,7 @@ fn there_are_no_share_groups_before_they_are_finalised() {
         assert_eq!(client.request(&alter, 0).await.error_code, unsupported);
         let delete = DeleteShareGroupOffsetsRequest { group_id: "g".into(), ..Default::default() };
         assert_eq!(client.request(&delete, 0).await.error_code, unsupported);
-        enable(&mut client).await;
+        assert_eq!(client.request(&feature("share.version", 1, 1), 2).await.error_code, 0);
         find_coordinator(&mut client).await;
         let invalid = ShareGroupHeartbeatRequest { subscribed_topic_names: None, ..heartbeat.clone() };
         let loading = E::CoordinatorLoadInProgress.code();
@@ -572,49 +606,54 @@ fn corrupt_records_are_skipped() {
     });
 }
 
+/// Writes a transaction of three records for each of `outcomes`, and commits it if the outcome is true.
+async fn transact(io: &Io, client: &mut Client, outcomes: &[bool]) {
+    let init = InitProducerIdRequest {
+        transactional_id: Some("x".into()),
+        transaction_timeout_ms: 10_000,
+        producer_id: -1,
+        producer_epoch: -1,
+    };
+    let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["x".into()], ..Default::default() };
+    assert_eq!(client.request(&find, 4).await.coordinators[0].error_code, 0);
+    let mut producer = client.request(&init, 4).await;
+    while producer.error_code != 0 {
+        io.sleep(Duration::from_millis(50)).await;
+        producer = client.request(&init, 4).await;
+    }
+    let (id, epoch) = (producer.producer_id, producer.producer_epoch);
+    let mut sequence = 0;
+    for &committed in outcomes {
+        let topic = AddPartitionsToTxnTopic { name: "t".into(), partitions: vec![0] };
+        let add = AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id: "x".into(),
+            v3_and_below_producer_id: id,
+            v3_and_below_producer_epoch: epoch,
+            v3_and_below_topics: vec![topic],
+            ..Default::default()
+        };
+        loop {
+            let added = client.request(&add, 3).await;
+            match added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code {
+                0 => break,
+                _ => io.sleep(Duration::from_millis(50)).await,
+            }
+        }
+        let batch = batch(3).producer(id, epoch, sequence).transactional(true).finish();
+        sequence += 3;
+        append(client, "t", 0, batch, true).await;
+        let end = EndTxnRequest { transactional_id: "x".into(), producer_id: id, producer_epoch: epoch, committed };
+        assert_eq!(client.request(&end, 4).await.error_code, 0);
+    }
+}
+
 #[test]
 fn read_committed_group_skips_aborted_records() {
     const COMMITTED: &[(&str, &str)] = &[EARLIEST, ("share.isolation.level", "read_committed")];
     let (broker, topic) = broker(15, 1, 2, COMMITTED);
     broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        let init = InitProducerIdRequest {
-            transactional_id: Some("x".into()),
-            transaction_timeout_ms: 10_000,
-            producer_id: -1,
-            producer_epoch: -1,
-        };
-        let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["x".into()], ..Default::default() };
-        assert_eq!(client.request(&find, 4).await.coordinators[0].error_code, 0);
-        let mut producer = client.request(&init, 4).await;
-        while producer.error_code != 0 {
-            io.sleep(Duration::from_millis(50)).await;
-            producer = client.request(&init, 4).await;
-        }
-        let (id, epoch) = (producer.producer_id, producer.producer_epoch);
-        let mut sequence = 0;
-        for committed in [false, true] {
-            let topic = AddPartitionsToTxnTopic { name: "t".into(), partitions: vec![0] };
-            let add = AddPartitionsToTxnRequest {
-                v3_and_below_transactional_id: "x".into(),
-                v3_and_below_producer_id: id,
-                v3_and_below_producer_epoch: epoch,
-                v3_and_below_topics: vec![topic],
-                ..Default::default()
-            };
-            loop {
-                let added = client.request(&add, 3).await;
-                match added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code {
-                    0 => break,
-                    _ => io.sleep(Duration::from_millis(50)).await,
-                }
-            }
-            let batch = batch(3).producer(id, epoch, sequence).transactional(true).finish();
-            sequence += 3;
-            append(&mut client, "t", 0, batch, true).await;
-            let end = EndTxnRequest { transactional_id: "x".into(), producer_id: id, producer_epoch: epoch, committed };
-            assert_eq!(client.request(&end, 4).await.error_code, 0);
-        }
+        transact(&io, &mut client, &[false, true]).await;
         let mut member = Member::join(&io, address, 1, topic).await;
         // 2 to 4 were aborted, 5 and 9 are the markers.
         let got = member.fetch_all(&[0], 5).await;

@@ -73,6 +73,7 @@ impl Harness {
             now_ms: self.now_ms,
             wall_clock_ms: self.now_ms as i64 + 1_700_000_000_000,
             clock_is_suspect: self.clock_is_suspect,
+            version: crate::version::Version::LATEST,
             topics: &self.topics,
             has_space: self.has_space,
             max_record_bytes: self.max_record_bytes,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{SharePartitionKey, UNKNOWN};
+use super::{SharePartitionKey, UNKNOWN, completed_from_field};
 use crate::coordinator::Record;
 use crate::protocol::data::share_snapshot_value::{self, ShareSnapshotValue};
 use crate::protocol::data::share_update_value::{self, ShareUpdateValue};
@@ -101,6 +101,8 @@ pub(crate) struct ShareState {
     pub leader_epoch: i32,
     /// The share partition's start offset. It is −1 if not yet set, in which case the partition leader chooses it.
     pub start_offset: i64,
+    /// The number of offsets from the start offset on whose delivery is complete, if known.
+    pub completed: Option<i32>,
     /// When the share partition's latest snapshot was created, in milliseconds since the Unix epoch.
     ///
     /// A snapshot is sometimes appended to the log again, so that older records can be deleted. That does not change
@@ -116,9 +118,10 @@ pub(crate) struct ShareState {
 }
 
 impl ShareState {
-    /// Merges the delivery states in `batches` into the share partition's state, and sets its leader epoch and start
-    /// offset. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
-    pub(crate) fn apply(&mut self, leader_epoch: i32, start_offset: i64, batches: &[Batch]) {
+    /// Merges the delivery states in `batches` into the share partition's state, and sets its leader epoch, start
+    /// offset and number of completed records. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
+    pub(crate) fn apply(&mut self, leader_epoch: i32, start_offset: i64, completed: Option<i32>, batches: &[Batch]) {
+        self.completed = completed;
         if leader_epoch != UNKNOWN {
             self.leader_epoch = leader_epoch;
         }
@@ -137,7 +140,12 @@ impl ShareState {
             deliveries: batch.delivery_count,
         };
         let batches: Vec<Batch> = value.state_batches.iter().map(batch).collect();
-        self.apply(value.leader_epoch, value.start_offset, &batches);
+        self.apply(
+            value.leader_epoch,
+            value.start_offset,
+            completed_from_field(value.delivery_complete_count),
+            &batches,
+        );
         self.updates += 1;
     }
 
@@ -154,6 +162,7 @@ impl ShareState {
             state_epoch: value.state_epoch,
             leader_epoch: value.leader_epoch,
             start_offset: value.start_offset,
+            completed: completed_from_field(value.delivery_complete_count),
             created_ms: value.create_timestamp,
             written_ms: value.write_timestamp,
             batches: value.state_batches.iter().map(batch).collect(),
@@ -184,6 +193,7 @@ pub(crate) fn snapshot_record(key: &SharePartitionKey, state: &ShareState) -> Re
         state_epoch: state.state_epoch,
         leader_epoch: state.leader_epoch,
         start_offset: state.start_offset,
+        delivery_complete_count: state.completed.unwrap_or(UNKNOWN),
         create_timestamp: state.created_ms,
         write_timestamp: state.written_ms,
         state_batches: state.batches.iter().map(batch).collect(),
@@ -197,6 +207,7 @@ pub(crate) fn update_record(
     snapshot_epoch: i32,
     leader_epoch: i32,
     start_offset: i64,
+    completed: Option<i32>,
     batches: &[Batch],
 ) -> Record {
     let batch = |batch: &Batch| share_update_value::StateBatch {
@@ -206,7 +217,8 @@ pub(crate) fn update_record(
         delivery_count: batch.deliveries,
     };
     let state_batches = batches.iter().map(batch).collect();
-    let value = ShareUpdateValue { snapshot_epoch, leader_epoch, start_offset, state_batches };
+    let delivery_complete_count = completed.unwrap_or(UNKNOWN);
+    let value = ShareUpdateValue { snapshot_epoch, leader_epoch, start_offset, delivery_complete_count, state_batches };
     let key = ShareUpdateKey { group_id: (&*key.group).into(), topic_id: key.topic_id, partition: key.partition };
     Record { key: encode_key(&key).expect(STRINGS_FIT), value: Some(encode_value(&value, 0).expect(STRINGS_FIT)) }
 }

@@ -19,13 +19,15 @@ struct Harness {
     start: i64,
     now_ms: u64,
     memory_left: usize,
+    version: Version,
 }
 
 impl Harness {
     fn new(updates_per_snapshot: u32) -> Harness {
         let machine = ShareCoordinator::new(ShareConfig { updates_per_snapshot, ..ShareConfig::default() });
         let (log, memory_left) = (Vec::new(), usize::MAX);
-        let mut harness = Harness { machine, topics: topics(), log, start: 0, now_ms: 1000, memory_left };
+        let mut harness =
+            Harness { machine, topics: topics(), log, start: 0, now_ms: 1000, memory_left, version: Version::LATEST };
         harness.step(|machine, context| {
             machine.on_loaded(context);
             Step::default()
@@ -40,6 +42,7 @@ impl Harness {
             now_ms,
             wall_clock_ms,
             clock_is_suspect: false,
+            version: self.version,
             topics: &self.topics,
             has_space: true,
             max_record_bytes: 1 << 20,
@@ -98,12 +101,29 @@ impl Harness {
             delivery_state: 2,
             delivery_count: 1,
         };
-        self.done(0, ShareAction::Write { state_epoch: 1, leader_epoch, start_offset, batches: vec![batch] })
+        self.done(
+            0,
+            ShareAction::Write { state_epoch: 1, leader_epoch, start_offset, batches: vec![batch], completed: None },
+        )
     }
 
     fn read(&mut self, leader_epoch: i32) -> Result<ShareRead, ErrorCode> {
         match self.call(0, ShareAction::Read { leader_epoch }) {
             ShareReply::Read(result) => result.map_err(|error| error.0),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Writes a start offset with its number of completed records, and returns the number that a summary then has.
+    fn report(&mut self, start_offset: i64, completed: i32) -> Option<i32> {
+        let (batches, completed) = (Vec::new(), Some(completed));
+        assert_eq!(
+            self.done(0, ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset, batches, completed }),
+            Ok(())
+        );
+        assert_eq!(self.restarted().states, self.machine.states);
+        match self.call(0, ShareAction::Summarize) {
+            ShareReply::Summary(Ok(summary)) => summary.completed,
             other => panic!("{other:?}"),
         }
     }
@@ -163,6 +183,35 @@ fn reordered_write_does_not_rewind_start_offset() {
     let accepted: Vec<_> = read.batches.iter().map(|batch| batch.first_offset..=batch.last_offset).collect();
     assert_eq!((read.start_offset, accepted), (10, vec![10..=29]));
     assert_eq!(harness.restarted().states, harness.machine.states);
+}
+
+#[test]
+fn reordered_writes_keep_the_latest_number_of_completed_records() {
+    let mut harness = Harness::new(2);
+    assert_eq!(harness.initialize(1, 0), Ok(()));
+    let reports = [(0, 8), (0, 5), (8, 2), (0, 9), (-1, 7), (8, 3)];
+    assert_eq!(reports.map(|(start, completed)| harness.report(start, completed)), [8, 8, 2, 2, 2, 3].map(Some));
+}
+
+#[test]
+fn completed_records_are_stored_only_from_version_4() {
+    let mut harness = Harness::new(2);
+    harness.version = Version::V3;
+    assert_eq!(harness.initialize(1, 5), Ok(()));
+    assert_eq!(harness.report(5, 8), None);
+    let values = |harness: &Harness| -> Vec<String> {
+        let values = harness.log.iter().filter_map(|record| record.value.as_ref());
+        values.map(|value| value.iter().map(|byte| format!("{byte:02x}")).collect()).collect()
+    };
+    // Each value ends with an empty list of batches (01) and no tagged fields (00).
+    let snapshot = "0000 00000000 00000001 00000000 0000000000000005 00000000000003e8 00000000000003e8 01 00";
+    let update = "0000 00000000 00000000 0000000000000005 01 00";
+    assert_eq!(values(&harness), [snapshot, update].map(|hex| hex.replace(' ', "")));
+
+    (harness.version, harness.machine) = (Version::V4, harness.restarted());
+    assert_eq!(harness.report(5, 8), Some(8));
+    let update = "0000 00000000 00000000 0000000000000005 01 01 00 04 00000008";
+    assert_eq!(values(&harness)[2], update.replace(' ', ""));
 }
 
 #[test]
@@ -255,7 +304,7 @@ fn cold_snapshots_are_incremental() {
             .done(partition, ShareAction::Initialize { state_epoch: 1, start_offset: 0 })
             .expect("initialization succeeds");
         let batches = (0..30_000).map(batch).collect();
-        let write = ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset: 0, batches };
+        let write = ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset: 0, batches, completed: None };
         harness.done(partition, write).expect("the write is within the batch limit");
     }
     for _ in 0..30 {
@@ -288,7 +337,8 @@ fn batch_count_is_limited() {
     };
     let write = |harness: &mut Harness, from: i64, count: i64| {
         let batches = (from..from + count).map(batch).collect();
-        harness.done(0, ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset: 0, batches })
+        harness
+            .done(0, ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset: 0, batches, completed: None })
     };
     assert_eq!(write(&mut harness, 0, 41_000), Err(ErrorCode::InvalidRequest));
     assert_eq!(write(&mut harness, 0, 30_000), Ok(()));
@@ -344,7 +394,7 @@ fn invalid_ranges_are_rejected_and_skipped_on_replay() {
     let beyond = read_share_group_state::StateBatch { last_offset: i64::MAX, ..read.batches[0].clone() };
     assert_eq!(crate::sharing::partition::SharePartition::load(1, 0, true, &[beyond]).next_fetch_offset(), 0);
     let batch = |last| Batch { first: 5, last, state: 2, deliveries: 1 };
-    harness.log.push(update_record(&key(0), 0, 1, 0, &[batch(i64::MAX), batch(9)]));
+    harness.log.push(update_record(&key(0), 0, 1, 0, None, &[batch(i64::MAX), batch(9)]));
     let restarted = harness.restarted();
     assert_eq!(
         restarted.states.get(&key(0)).expect("the state survives the restart").batches.last().map(|last| last.last),

@@ -147,13 +147,20 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.min.session.timeout.ms", "The minimum session timeout that a member of a classic group may request."),
     (
         "group.share.delivery.count.limit",
-        "The maximum number of delivery attempts for a record in a share group, after which the record is \
-         archived.",
+        "The default limit on delivery attempts for a record in a share group, after which the record is archived.",
     ),
     ("group.share.heartbeat.interval.ms", "The default heartbeat interval for members of share groups."),
     (
+        "group.share.max.delivery.count.limit",
+        "The maximum delivery count limit that can be configured for a share group.",
+    ),
+    (
         "group.share.max.heartbeat.interval.ms",
         "The maximum heartbeat interval that can be configured for a share group.",
+    ),
+    (
+        "group.share.max.partition.max.record.locks",
+        "The maximum limit on in-flight records that can be configured for a share group.",
     ),
     (
         "group.share.max.record.lock.duration.ms",
@@ -163,15 +170,23 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.share.max.share.sessions", "The maximum number of share sessions that the broker keeps."),
     ("group.share.max.size", "The maximum number of members in a share group."),
     (
+        "group.share.min.delivery.count.limit",
+        "The minimum delivery count limit that can be configured for a share group.",
+    ),
+    (
         "group.share.min.heartbeat.interval.ms",
         "The minimum heartbeat interval that can be configured for a share group.",
+    ),
+    (
+        "group.share.min.partition.max.record.locks",
+        "The minimum limit on in-flight records that can be configured for a share group.",
     ),
     (
         "group.share.min.record.lock.duration.ms",
         "The minimum record lock duration that can be configured for a share group.",
     ),
     ("group.share.min.session.timeout.ms", "The minimum session timeout that can be configured for a share group."),
-    ("group.share.partition.max.record.locks", "The maximum number of in-flight records per share partition."),
+    ("group.share.partition.max.record.locks", "The default limit on in-flight records per share partition."),
     (
         "group.share.record.lock.duration.ms",
         "The default time for which records acquired by a share group member stay locked.",
@@ -495,6 +510,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "share.coordinator.state.topic.segment.bytes",
         "The segment size with which the share group state topic is created.",
     ),
+    (
+        "share.delivery.count.limit",
+        "The maximum number of delivery attempts for a record in this share group, after which the record is archived.",
+    ),
     ("share.heartbeat.interval.ms", "The heartbeat interval for members of this share group."),
     (
         "share.isolation.level",
@@ -502,9 +521,14 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
          (read_committed) or receives all records (read_uncommitted).",
     ),
     (
+        "share.partition.max.record.locks",
+        "The maximum number of records that this share group has in flight per partition.",
+    ),
+    (
         "share.record.lock.duration.ms",
         "How long records acquired by a member of this share group stay locked without an acknowledgement.",
     ),
+    ("share.renew.acknowledge.enable", "Whether members of this share group may renew their record locks."),
     (
         "share.session.timeout.ms",
         "How long a member of this share group may go without a heartbeat before it is removed.",

@@ -90,6 +90,17 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
     ),
     def("share.auto.offset.reset", T::String, "latest", V::ShareOffsetReset, None),
     def(
+        "share.delivery.count.limit",
+        T::Int,
+        "5",
+        V::AtLeast(2),
+        Some([
+            "group.share.delivery.count.limit",
+            "group.share.min.delivery.count.limit",
+            "group.share.max.delivery.count.limit",
+        ]),
+    ),
+    def(
         "share.heartbeat.interval.ms",
         T::Int,
         "5000",
@@ -108,6 +119,17 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
         None,
     ),
     def(
+        "share.partition.max.record.locks",
+        T::Int,
+        "2000",
+        V::AtLeast(100),
+        Some([
+            "group.share.partition.max.record.locks",
+            "group.share.min.partition.max.record.locks",
+            "group.share.max.partition.max.record.locks",
+        ]),
+    ),
+    def(
         "share.record.lock.duration.ms",
         T::Int,
         "30000",
@@ -118,6 +140,7 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
             "group.share.max.record.lock.duration.ms",
         ]),
     ),
+    def("share.renew.acknowledge.enable", T::Boolean, "true", V::Any, None),
     def(
         "share.session.timeout.ms",
         T::Int,
@@ -257,17 +280,20 @@ pub(crate) fn resolve(
     settings.get(def.config.name).map(String::as_str).or(inherited).unwrap_or_default().to_owned()
 }
 
-/// Returns the effective value of an integer group config.
+/// Returns the effective value of an integer group config. As in Kafka, an override that was stored before the broker's
+/// limits were narrowed is moved to the nearest limit.
 ///
 /// # Panics
 /// If `name` is not an integer group config.
 pub fn number(name: &str, settings: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> i64 {
     let def = find(ResourceKind::Group, name)
         .expect("the requested group config is missing from the table of config definitions");
-    resolve(def, settings, broker)
+    let value: i64 = resolve(def, settings, broker)
         .trim()
         .parse()
-        .expect("a stored config value failed to parse although it was validated")
+        .expect("a stored config value failed to parse although it was validated");
+    let Some([_, min, max]) = def.broker else { return value };
+    value.max(broker.known_number(min).unwrap_or(value)).min(broker.known_number(max).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -283,6 +309,17 @@ mod tests {
                 let default = def.config.default.expect("every config has a default");
                 def.config.check(default).unwrap_or_else(|reason| panic!("{reason}"));
             }
+        }
+    }
+
+    #[test]
+    fn stored_overrides_are_moved_within_broker_limits() {
+        let name = "share.delivery.count.limit";
+        for (stored, effective) in [("1", 2), ("7", 7), ("20", 10)] {
+            assert_eq!(
+                number(name, &[(name.to_owned(), stored.to_owned())].into(), &BrokerValues::default()),
+                effective
+            );
         }
     }
 

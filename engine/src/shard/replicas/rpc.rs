@@ -1,7 +1,7 @@
 //! The wire format of inter-broker RPC requests and responses.
 //!
-//! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn and the share group state APIs. One more fetches
-//! batches from another replica to repair corrupt data.
+//! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
+//! One more fetches batches from another replica to repair corrupt data.
 
 use bytes::Bytes;
 
@@ -18,7 +18,8 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
 use crate::shard::message::{
-    EndTransactionMarker, LogStateRequest, MarkerPart, RepairRange, Reply, Request, SharePartitionIds,
+    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, RepairRange, Reply, Request,
+    SharePartitionIds,
 };
 
 /// The subset of shard requests that can be sent to another broker.
@@ -37,6 +38,7 @@ pub(super) enum RpcRequest {
     ShareInvalidate(SharePartitionIds),
     CopyRange(RepairRange),
     LogState(LogStateRequest),
+    ListOffsets(Vec<ListOffset>),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -45,6 +47,7 @@ variants!(RpcRequest {
     4 => ShareInvalidate(of),
     5 => CopyRange(range),
     #[since(V3)] 6 => LogState(request),
+    #[since(V4)] 7 => ListOffsets(parts),
 });
 
 /// The response to an `RpcRequest`.
@@ -57,6 +60,7 @@ pub(super) enum RpcResponse {
     ShareInvalidate,
     CopyRange(Vec<Bytes>),
     LogState(Option<Bytes>),
+    ListOffsets(Vec<ListedOffset>),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -66,6 +70,7 @@ variants!(RpcResponse {
     5 => ShareInvalidate,
     6 => CopyRange(chunks),
     #[since(V3)] 7 => LogState(state),
+    #[since(V4)] 8 => ListOffsets(offsets),
 });
 
 impl RpcRequest {
@@ -89,6 +94,7 @@ impl RpcRequest {
             Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
             Request::LogState(request) => RpcRequest::LogState(request),
+            Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -118,6 +124,7 @@ impl RpcRequest {
             RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
             RpcRequest::LogState(request) => Request::LogState(request),
+            RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
@@ -135,6 +142,7 @@ impl RpcResponse {
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
             Reply::LogState(state) => RpcResponse::LogState(state),
+            Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -150,12 +158,15 @@ impl RpcResponse {
             RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
             RpcResponse::LogState(state) => Reply::LogState(state),
+            RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }
 }
 
 fields!(LogStateRequest { id, leader_epoch, offset });
+fields!(ListOffset { id, current_leader_epoch, timestamp, read_committed, allow_follower });
+fields!(ListedOffset { error, timestamp, offset, leader_epoch });
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });
@@ -166,13 +177,19 @@ fields!(SharePartitionKey { group, topic_id, partition });
 variants!(ShareAction {
     1 => Initialize { state_epoch, start_offset },
     2 => Read { leader_epoch },
-    3 => Write { state_epoch, leader_epoch, start_offset, batches },
+    3 => Write { state_epoch, leader_epoch, start_offset, batches, #[since(V4)] completed },
     4 => Delete { newest_epoch },
     5 => Summarize,
 });
 variants!(ShareReply { 1 => Done(result), 2 => Read(result), 3 => Summary(result) });
 fields!(ShareRead { state_epoch, start_offset, batches });
-fields!(ShareSummary { state_epoch, leader_epoch, start_offset });
+fields!(ShareSummary {
+    state_epoch,
+    leader_epoch,
+    start_offset,
+    #[since(V4)]
+    completed
+});
 fields!(ReadBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(WrittenBatch { first_offset, last_offset, delivery_state, delivery_count });
 sent_as!(ShareStateError: ErrorCode, |rejection| rejection.0, |error| Some(ShareStateError(error, "The share coordinator rejected the request.")));

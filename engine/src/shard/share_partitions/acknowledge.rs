@@ -1,5 +1,5 @@
-//! Handles share consumers (KIP-932) acknowledging or releasing the records that they acquired. The resulting record
-//! states are persisted through the share coordinator.
+//! Handles share consumers (KIP-932) acknowledging, renewing or releasing the records that they acquired. The resulting
+//! record states are persisted through the share coordinator.
 
 use std::rc::Rc;
 
@@ -41,10 +41,15 @@ impl Shares {
         let rules = self.share_rules(&request.group).rules;
         let apply = |(id, acknowledgements): &(PartitionId, Vec<_>)| {
             let changed = self.with(*id, &request.group, |entry| match &mut entry.state {
-                State::Active(machine) => machine
-                    .acknowledge(&request.member, &rules, acknowledgements)
-                    .map_err(|AcknowledgeError(error, message)| ShareRejection(error, message))
-                    .map(|write| write.map(|write| (entry.load, write))),
+                State::Active(machine) => {
+                    let now_ms = self.context.io.now().ceil_ms();
+                    let write = machine
+                        .acknowledge(now_ms, &request.member, request.connection, &rules, acknowledgements)
+                        .map_err(|AcknowledgeError(error, message)| ShareRejection(error, message))?;
+                    // A renewed lock ends earlier than before if the lock duration has been reduced.
+                    self.schedule_expiry(machine.next_deadline_ms());
+                    Ok(write.map(|write| (entry.load, write)))
+                }
                 State::Loading | State::Failed(_) => Err(NOT_LOADED),
             });
             changed.unwrap_or(Err(NOT_HOSTED))
@@ -114,7 +119,12 @@ impl Shares {
         receiver
     }
 
-    pub(super) async fn persist(
+    /// Persists a change for which no client waits. A failure is logged.
+    pub(super) fn persist_in_background(self: &Rc<Self>, id: PartitionId, group: String, load: u64, write: StateWrite) {
+        drop(self.start_persisting(id, group, load, write));
+    }
+
+    async fn persist(
         self: Rc<Self>,
         id: PartitionId,
         group: String,
@@ -132,6 +142,7 @@ impl Shares {
             leader_epoch,
             start_offset: write.start_offset,
             batches: write.batches.clone(),
+            completed: Some(write.completed),
         };
         let result = match self.call_share_coordinator(id, &group, action).await {
             Ok(ShareReply::Done(result)) => {

@@ -12,7 +12,7 @@ use crate::record::{BatchView, batches, control};
 use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareAwait};
 use crate::shard::purgatory::PendingAwait;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
-use crate::sharing::partition::{FetchedBatches, SharePartitionConfig, Span};
+use crate::sharing::partition::{FetchedBatches, SharePartition, SharePartitionConfig, Span};
 
 /// Maximum number of log reads for one share partition in one request. A read is repeated when the offsets that it
 /// asked for turn out to be deleted or corrupt.
@@ -175,7 +175,7 @@ impl Shares {
     }
 
     fn acquire_records(
-        &self,
+        self: &Rc<Self>,
         id: PartitionId,
         request: &ShareAcquire,
         rules: &SharePartitionConfig,
@@ -187,6 +187,7 @@ impl Shares {
             batches: &found.batches,
             hidden: &found.hidden,
             max_records,
+            mode: request.mode,
             batch_size: request.batch_size,
             connection: request.connection,
         };
@@ -201,6 +202,9 @@ impl Shares {
         let Some(Some((acquired, deadline_ms))) = acquired else { return ShareAcquired::Nothing };
         self.schedule_expiry(deadline_ms);
         let (Some(first), Some(last)) = (acquired.first(), acquired.last()) else {
+            if let Some(Some(write)) = self.with_active(id, &request.group, SharePartition::report_progress) {
+                self.persist_in_background(id, request.group.clone(), found.load, write);
+            }
             return ShareAcquired::Records { records: Vec::new(), acquired };
         };
         let records = slice(found.records, Span { first: first.span.first, last: last.span.last });

@@ -1,6 +1,8 @@
+use super::AcquireMode::{BatchOptimized, RecordLimit};
 use super::*;
 
-const CONFIG: SharePartitionConfig = SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000 };
+const CONFIG: SharePartitionConfig =
+    SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000, may_renew: true };
 
 fn span(first: i64, last: i64) -> Span {
     Span { first, last }
@@ -23,8 +25,15 @@ fn acquire_as(
     max_records: i64,
 ) -> Vec<(i64, i64, i16)> {
     let (offset, batches) = (state.next_fetch_offset(), spans(batches));
-    let fetched =
-        FetchedBatches { offset, batches: &batches, hidden: &[], max_records, batch_size: 100, connection: 7 };
+    let fetched = FetchedBatches {
+        offset,
+        batches: &batches,
+        hidden: &[],
+        max_records,
+        mode: BatchOptimized,
+        batch_size: 100,
+        connection: 7,
+    };
     let acquired = state.acquire(now_ms, member, &CONFIG, &fetched);
     acquired.iter().map(|run| (run.span.first, run.span.last, run.deliveries)).collect()
 }
@@ -42,7 +51,7 @@ fn try_acknowledge(
     member: &str,
     acknowledgements: &[Acknowledgement],
 ) -> Result<Option<StateWrite>, ErrorCode> {
-    state.acknowledge(member, &CONFIG, acknowledgements).map_err(|api_error| api_error.0)
+    state.acknowledge(0, member, 7, &CONFIG, acknowledgements).map_err(|api_error| api_error.0)
 }
 
 /// Returns a write's batches as (first offset, last offset, state, delivery count).
@@ -157,7 +166,7 @@ fn invalid_acknowledgements_change_nothing() {
     assert_eq!(state.start, 2);
     assert_eq!(rejected(&mut state, 2, 6, &[1]), ErrorCode::InvalidRequest);
     assert_eq!(rejected(&mut state, 6, 7, &[1]), ErrorCode::InvalidRequest);
-    assert_eq!(rejected(&mut state, 2, 5, &[4]), ErrorCode::InvalidRequest);
+    assert_eq!(rejected(&mut state, 2, 5, &[5]), ErrorCode::InvalidRequest);
     assert_eq!(rejected(&mut state, 2, 5, &[]), ErrorCode::InvalidRequest);
     // The first range is valid and the second is not, so neither is applied.
     let half = [acknowledgement(2, 3, &[1]), acknowledgement(4, 9, &[1])];
@@ -171,8 +180,15 @@ fn invalid_acknowledgements_change_nothing() {
 fn acquisition_aligns_to_batch_boundaries() {
     let mut state = new();
     let log = spans(&[(0, 4), (5, 9), (10, 14), (15, 19)]);
-    let fetched =
-        FetchedBatches { offset: 0, batches: &log, hidden: &[], max_records: 7, batch_size: 5, connection: 7 };
+    let fetched = FetchedBatches {
+        offset: 0,
+        batches: &log,
+        hidden: &[],
+        max_records: 7,
+        mode: BatchOptimized,
+        batch_size: 5,
+        connection: 7,
+    };
     let acquired = state.acquire(0, "m", &CONFIG, &fetched);
     let got: Vec<_> = acquired.iter().map(|run| run.span).collect();
     assert_eq!(got, spans(&[(0, 4), (5, 9)]));
@@ -182,6 +198,7 @@ fn acquisition_aligns_to_batch_boundaries() {
         batches: &log[2..],
         hidden: &[],
         max_records: 100,
+        mode: BatchOptimized,
         batch_size: 100,
         connection: 7,
     };
@@ -253,6 +270,7 @@ fn aborted_records_are_archived() {
         batches: &log,
         hidden: &aborted[1..],
         max_records: 100,
+        mode: BatchOptimized,
         batch_size: 100,
         connection: 7,
     };
@@ -294,6 +312,7 @@ fn record_never_has_two_owners() {
                         batches,
                         hidden: &[],
                         max_records: 1 + random(12),
+                        mode: [BatchOptimized, RecordLimit][random(2) as usize],
                         batch_size: 1 + random(8),
                         connection: 7,
                     };
@@ -332,6 +351,7 @@ fn record_never_has_two_owners() {
                     let start = state.start;
                     state.on_write_succeeded(write.number);
                     assert!(state.start >= start);
+                    assert!(!pending.is_empty() || state.progress() == done.len() as i64, "progress counts each once");
                     assert!(
                         (start..state.start).all(|at| done.contains(&at)),
                         "the start offset passes only completed records"
@@ -358,8 +378,15 @@ fn release_by_connection_keeps_other_locks() {
     let mut state = new();
     let acquire_on = |state: &mut SharePartition, first, connection| {
         let batches = spans(&[(first, first + 4)]);
-        let fetched =
-            FetchedBatches { offset: first, batches: &batches, hidden: &[], max_records: 5, batch_size: 5, connection };
+        let fetched = FetchedBatches {
+            offset: first,
+            batches: &batches,
+            hidden: &[],
+            max_records: 5,
+            mode: BatchOptimized,
+            batch_size: 5,
+            connection,
+        };
         assert_eq!(state.acquire(0, "m", &CONFIG, &fetched).len(), 1);
     };
     acquire_on(&mut state, 0, 1);
@@ -376,4 +403,66 @@ fn unpersisted_start_offset_prevents_unloading() {
     let write = state.release("m", None, &CONFIG).expect("the member had acquired records");
     state.on_write_succeeded(write.number);
     assert!(state.is_idle());
+}
+
+fn acquire_exactly(
+    state: &mut SharePartition,
+    log: &[(i64, i64)],
+    hidden: &[(i64, i64)],
+    max_records: i64,
+) -> Vec<Span> {
+    let (offset, batches, hidden) = (state.next_fetch_offset(), &spans(log), &spans(hidden));
+    let fetched =
+        FetchedBatches { offset, batches, hidden, max_records, mode: RecordLimit, batch_size: 1, connection: 7 };
+    state.acquire(0, "m", &CONFIG, &fetched).iter().map(|run| run.span).collect()
+}
+
+#[test]
+fn record_limit_splits_new_and_redelivered_batches() {
+    let mut state = new();
+    assert_eq!(acquire_exactly(&mut state, &[(0, 49)], &[], 5), [span(0, 4)]);
+    assert_eq!(acquire_exactly(&mut state, &[(0, 49)], &[], 5), [span(5, 9)]);
+    acknowledge(&mut state, 0, 4, &[2]);
+    assert_eq!(acquire_exactly(&mut state, &[(0, 49)], &[], 2), spans(&[(0, 0), (1, 1)]));
+    assert_eq!(acquire_exactly(&mut state, &[(0, 49)], &[], 5), spans(&[(2, 2), (3, 3), (4, 4), (10, 11)]));
+    assert_eq!(acquire_exactly(&mut state, &[(0, 49), (50, 199)], &[], 500), [span(12, 99)], "100 may be in flight");
+}
+
+#[test]
+fn record_limit_does_not_count_hidden_records() {
+    let (mut state, log) = (new(), [(0, 1), (2, 40), (41, 41), (42, 49)]);
+    assert_eq!(acquire_exactly(&mut state, &log, &log[1..3], 3), spans(&[(0, 1), (42, 42)]));
+}
+
+#[test]
+fn renewal_moves_only_the_deadline_of_its_records() {
+    let mut state = new();
+    acquire(&mut state, &[(0, 9)]);
+    let renew = |state: &mut SharePartition, member, config, kinds: &[i8]| {
+        state.acknowledge(600, member, 8, config, &[acknowledgement(0, 1, kinds)])
+    };
+    assert_eq!(renew(&mut state, "n", &CONFIG, &[RENEW]), Err(NOT_OWNER));
+    let disabled = SharePartitionConfig { may_renew: false, ..CONFIG };
+    assert_eq!(renew(&mut state, "m", &disabled, &[1, RENEW]), Err(RENEWAL_DISABLED));
+    assert_eq!(renew(&mut state, "m", &CONFIG, &[RENEW]), Ok(None), "a renewal is not persisted");
+    assert_eq!(state.expire(1000, &CONFIG).map(|write| batches(&write)), Some(vec![(2, 9, 0, 1)]));
+    assert_eq!(state.release("m", Some(7), &CONFIG), None, "the lock has moved to the connection that renewed it");
+    assert_eq!(state.expire(1599, &CONFIG), None);
+    assert_eq!(state.expire(1600, &CONFIG).map(|write| batches(&write)), Some(vec![(0, 1, 0, 1)]));
+    assert_eq!(renew(&mut state, "m", &CONFIG, &[RENEW]), Err(NOT_ACQUIRED));
+}
+
+#[test]
+fn progress_without_acknowledgements_is_reported_once() {
+    let mut state = new();
+    assert_eq!(state.report_progress(), None);
+    acquire(&mut state, &[(0, 4)]);
+    acknowledge(&mut state, 0, 4, &[1]);
+    assert_eq!(state.report_progress(), None, "the acknowledgement has reported its records");
+    assert_eq!(acquire_exactly(&mut state, &[(5, 5)], &[(5, 5)], 1), []);
+    let write = state.report_progress().expect("the marker is complete");
+    assert_eq!((write.start_offset, write.completed, write.batches.len()), (6, 0, 0));
+    assert_eq!(state.report_progress(), None);
+    state.on_write_failed(write.number);
+    assert!(state.report_progress().is_some(), "a failed report is repeated");
 }

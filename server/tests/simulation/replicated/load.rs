@@ -147,7 +147,11 @@ impl Clients {
         self.running.get() + self.members.running.get() == 0
     }
 
-    fn run<F: Future<Output = ()> + 'static>(self: &Rc<Clients>, io: &Io, make: impl FnOnce(Rc<Clients>, Router) -> F) {
+    pub(super) fn run<F: Future<Output = ()> + 'static>(
+        self: &Rc<Clients>,
+        io: &Io,
+        make: impl FnOnce(Rc<Clients>, Router) -> F,
+    ) {
         self.running.update(|running| running + 1);
         let (clients, client) = (self.clone(), make(self.clone(), self.router(io.clone(), self.running.get() as u64)));
         io.spawn(Class::Foreground, async move {
@@ -231,11 +235,7 @@ async fn start_members(clients: Rc<Clients>, mut router: Router) {
         members.run(&io, classic::run_member(members.clone(), io.clone(), number));
         members.run(&io, reconciling::run_member(members.clone(), io.clone(), number));
     }
-    for number in 0..3 {
-        clients.run(&io, move |clients, router| {
-            sharing::run_member(clients, router, i32::from(number) % PARTITIONS, number)
-        });
-    }
+    sharing::start_members(&clients, &io);
 }
 
 /// Encodes `records` as a batch. `producer` is (id, epoch, base sequence).

@@ -39,13 +39,13 @@ need() {
 # Downloads Kafka's tools with Maven and compiles the Java programs. The result is cached by a hash of the sources.
 jars() {
   local here stamp; here=$(dirname "${BASH_SOURCE[0]}")
-  stamp=$(cat "$here/pom.xml" "$here/Tools.java" "$here/clients/Clients.java" | sha256sum | cut -c1-16)
+  stamp=$(cat "$here/pom.xml" "$here/Tools.java" "$here"/clients/*.java | sha256sum | cut -c1-16)
   LIBS=$CACHE/jars-$stamp
   [ -f "$LIBS/.complete" ] && return 0
   rm -rf "$LIBS"; mkdir -p "$LIBS"
   echo "fetching Kafka's tools through Maven"
   mvn -q -B -f "$here/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 || return 1
-  javac -d "$LIBS" -cp "$LIBS/*" "$here/Tools.java" "$here/clients/Clients.java" && touch "$LIBS/.complete"
+  javac -d "$LIBS" -cp "$LIBS/*" "$here/Tools.java" "$here"/clients/*.java && touch "$LIBS/.complete"
 }
 
 # --- Kafka's tools ---

@@ -1,13 +1,16 @@
-# Checks share groups (KIP-932) with Kafka's console share consumer and share group tool.
+# Checks share groups (KIP-932) with Kafka's Java share consumer, console share consumer and share group tool.
 
 share_consumer() { kafka $T.consumer.ConsoleShareConsumer --bootstrap-server "$BOOTSTRAP" "$@"; }
 share_groups() { kafka $T.consumer.group.ShareGroupCommand --bootstrap-server "$BOOTSTRAP" "$@"; }
 earliest() { configs --entity-type groups --entity-name "$1" --alter --add-config share.auto.offset.reset=earliest; }
 
-share_feature() { # share groups are unavailable until the feature is enabled
-  local features="kafka $T.FeatureCommand --bootstrap-server $BOOTSTRAP"
-  $features upgrade --feature share.version=1 >"$WORK/out"; want 'share.version was upgraded to 1' "$WORK/out"
-  $features describe >"$WORK/out"; want 'share.version.*FinalizedVersionLevel: 1' "$WORK/out"
+share_feature() { # share groups are enabled without any setup
+  kafka $T.FeatureCommand --bootstrap-server "$BOOTSTRAP" describe >"$WORK/out"
+  want 'share.version.*FinalizedVersionLevel: [12]' "$WORK/out"
+}
+share_lag() { # ShareClients.java has completed 8 of this group's 15 records
+  share_groups --describe --group share-lag-$RUN >"$WORK/out"
+  want "^share-lag-$RUN +share-lag-$RUN +0 +0 +7 *\$" "$WORK/out"
 }
 share_console() {
   create sa-$RUN 2; earliest sa-$RUN.g; seq 100 | console_producer --topic sa-$RUN
@@ -40,6 +43,8 @@ share_tool() {
 
 share_checks() {
   check "share groups: feature" share_feature
+  client "share groups: java" java "${JAVA_OPTIONS[@]}" -cp "$LIBS:$LIBS/*" ShareClients
+  check "share groups: java: lag in the tool" share_lag
   check "share groups: console consumer" share_console
   check "share groups: reject" share_reject
   check "share groups: release" share_release

@@ -1,7 +1,8 @@
 //! Builds the response that rejects a whole request with one error code, without calling the request's handler.
 //!
 //! Most responses have a top-level error code. The others repeat the topics, partitions or groups of the request, each
-//! with the code. Invariant: the result depends only on the request, so it reveals nothing to an unauthenticated client.
+//! with the code. Invariant: the result depends only on the request, so it reveals nothing to an unauthenticated
+//! client.
 
 use engine::protocol::messages::*;
 use engine::protocol::{Decoder, ErrorCode, Request};

@@ -1,5 +1,5 @@
-//! Tests a broker with the stores that `openssl` and `keytool` create. The unit tests of `security::tls` cover each kind
-//! of store and certificate.
+//! Tests a broker with the stores that `openssl` and `keytool` create. The unit tests of `security::tls` cover each
+//! kind of store and certificate.
 
 use std::fs;
 use std::io::Write;

@@ -120,8 +120,8 @@ impl Validator {
     }
 }
 
-/// Checks that the operator has allowed the `claim` of tokens, `audience` or `issuer`, to go unverified. A provider often
-/// signs the tokens of many services and tenants with the same keys.
+/// Checks that the operator has allowed the `claim` of tokens, `audience` or `issuer`, to go unverified. A provider
+/// often signs the tokens of many services and tenants with the same keys.
 fn check_unverified(scope: &Scope<'_>, claim: &str) -> Result<(), String> {
     let risk = format!("sasl.oauthbearer.expected.{claim} is not set, so tokens with any {claim} are accepted");
     let opt_out = format!("sasl.oauthbearer.allow.unverified.{claim}");

@@ -15,8 +15,8 @@ impl Users {
     /// Reads the users from the options of `PlainLoginModule`, which are `None` without a JAAS configuration.
     pub(super) fn new(options: Option<Configs>) -> Result<Users, String> {
         let remedy = "PLAIN has no users configured: set listener.name.NAME.plain.sasl.jaas.config to \
-                      PlainLoginModule required user_NAME=\"PASSWORD\" ...; or put that into the KafkaServer section of \
-                      a JAAS file, and set KAFKA_OPTS=-Djava.security.auth.login.config=FILE";
+                      PlainLoginModule required user_NAME=\"PASSWORD\" ...; or put that into the KafkaServer section \
+                      of a JAAS file, and set KAFKA_OPTS=-Djava.security.auth.login.config=FILE";
         let options = options.ok_or(remedy)?;
         let user = |(name, password): (&String, &String)| {
             Some((name.strip_prefix("user_")?.to_owned(), Sha256.hash(password.as_bytes())))

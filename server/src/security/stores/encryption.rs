@@ -1,7 +1,8 @@
 //! Password-based decryption of private keys and PKCS#12 safes.
 //!
-//! The supported schemes are the defaults of OpenSSL and Java: PBES2 (RFC 8018), the older schemes of PKCS#12 (RFC 7292,
-//! appendix C), and that of JKS. Several are weak, but Corelog only reads them, and refusing would protect no file.
+//! The supported schemes are the defaults of OpenSSL and Java: PBES2 (RFC 8018), the older schemes of PKCS#12 (RFC
+//! 7292, appendix C), and that of JKS. Several are weak, but Corelog only reads them, and refusing would protect no
+//! file.
 
 use aws_lc_rs::digest::{self, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA1_OUTPUT_LEN};
 use aws_lc_rs::hmac;

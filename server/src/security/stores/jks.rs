@@ -1,8 +1,8 @@
 //! Decodes Java's JKS format, version 2.
 //!
 //! A file is the magic number, the version, a count of entries, the entries, and a SHA-1 hash of the password and all
-//! preceding bytes. An entry is a tag, an alias and a date, followed by either a trusted certificate or an encrypted key
-//! with its chain. Numbers are big-endian.
+//! preceding bytes. An entry is a tag, an alias and a date, followed by either a trusted certificate or an encrypted
+//! key with its chain. Numbers are big-endian.
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
 use rustls::pki_types::CertificateDer;

@@ -1,4 +1,5 @@
-//! Tests with the output of common `openssl` and `keytool` commands. `generate.sh`, next to the files, has the commands.
+//! Tests with the output of common `openssl` and `keytool` commands. `generate.sh`, next to the files, has the
+//! commands.
 
 use rustls::{ClientConnection, Connection, ServerConnection};
 

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io, LocalFuture};
@@ -17,6 +18,7 @@ use futures_lite::future;
 use crate::broker::{Broker, BrokerConfig, SharedState};
 use crate::connection::{self, Connections};
 use crate::security::reload;
+use crate::security::scope::CENTURY;
 use crate::{handlers, limits, listener};
 
 /// A fatal error that prevents the node from starting or continuing. Its message is meant for the operator.
@@ -28,6 +30,9 @@ pub enum FatalError {
     /// A listener cannot be bound, or its security setup failed.
     #[error("{0}")]
     Listen(String),
+    /// Startup took longer than this many milliseconds.
+    #[error("the node did not start within server.max.startup.time.ms={0}; raise or remove that setting")]
+    StartTimeout(u64),
     /// The controller rejected the broker's registration.
     #[error("this broker cannot be registered with the controller: {0}")]
     Register(String),
@@ -67,7 +72,14 @@ pub async fn run_core(
         tracing::info!("the node was stopped by a signal during startup");
         Ok(None)
     };
-    match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, cancelled).await? {
+    let timed_out = async {
+        let limit = config.node.settings.static_configs.get("server.max.startup.time.ms").filter(|_| io.core() == 0);
+        let Some(ms) = limit.and_then(|ms| ms.trim().parse().ok()) else { return future::pending().await };
+        io.sleep(Duration::from_millis(ms).min(CENTURY)).await;
+        Err(FatalError::StartTimeout(ms))
+    };
+    let started = async { start_core(io.clone(), mailbox, &config).await.map(Some) };
+    match future::or(started, future::or(cancelled, timed_out)).await? {
         Some(core) => run_started(core, config, ready).await,
         None => Ok(()),
     }

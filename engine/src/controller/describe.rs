@@ -116,7 +116,7 @@ fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry>
 
 /// Returns all configs of a group whose overrides are `own`.
 fn group_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
-    let entries = ResourceKind::Group.configs().iter().map(|def| {
+    let entries = ResourceKind::Group.configs().iter().filter(|def| is_listed(&def.config, own)).map(|def| {
         let name = def.config.name;
         let value = resource_configs::resolve(def, own, broker);
         // A value inherited from the broker is reported as the default, under the group config's name.
@@ -151,7 +151,12 @@ fn check_broker(name: &str, node_id: i32) -> Result<(), ApiError> {
 
 /// Returns all configs of a topic whose overrides are `own`.
 fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
-    TOPIC_CONFIGS.iter().map(|def| topic_entry(def, own, broker)).collect()
+    TOPIC_CONFIGS.iter().filter(|def| is_listed(&def.config, own)).map(|def| topic_entry(def, own, broker)).collect()
+}
+
+/// Returns true if DescribeConfigs lists the config `def` of a topic or group whose overrides are `own`.
+fn is_listed(def: &ConfigDef, own: &BTreeMap<String, String>) -> bool {
+    own.contains_key(def.name) || !crate::metadata::configs::LISTED_ONLY_IF_SET.contains(&def.name)
 }
 
 /// Returns those config entries of a new topic that can differ from [`topic_defaults`]. These are the topic's overrides

@@ -71,6 +71,11 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
          on all controllers.",
     ),
     (
+        "controller.quorum.auto.join.enable",
+        "Whether a controller makes itself a voter. If true, a controller that is not an initial voter refuses to \
+         start; use `corelog cluster add-controller`.",
+    ),
+    (
         "controller.quota.window.num",
         "The number of sample windows used to measure the controller mutation rate for quotas.",
     ),
@@ -210,6 +215,7 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     ("group.streams.min.session.timeout.ms", "The minimum session timeout that can be configured for a streams group."),
     ("group.streams.session.timeout.ms", "The default session timeout reported in the configs of streams groups."),
+    ("internal.segment.bytes", "If positive, replaces segment.bytes, without its minimum of 1 MiB. Meant for tests."),
     (
         "leader.imbalance.check.interval.seconds",
         "The interval at which the controller moves leadership back to the preferred replicas. A broker that has \
@@ -272,6 +278,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     (
         "log.index.size.max.bytes",
         "The index size at which a new segment is rolled. The default for the topic config segment.index.bytes.",
+    ),
+    (
+        "log.initial.task.delay.ms",
+        "The delay before the first retention check after startup. If unset, it is log.retention.check.interval.ms.",
     ),
     ("log.local.retention.bytes", "The default for the topic config local.retention.bytes."),
     ("log.local.retention.ms", "The default for the topic config local.retention.ms."),
@@ -365,6 +375,11 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     ("offsets.topic.segment.bytes", "The segment size with which the consumer offsets topic is created."),
     ("process.roles", "The roles of this process: broker, controller or both."),
+    (
+        "producer.id.expiration.check.interval.ms",
+        "The maximum interval between checks for expired producers. At most an eighth of producer.id.expiration.ms \
+         is used.",
+    ),
     ("producer.id.expiration.ms", "How long a partition retains the state of a producer id after its last write."),
     ("quota.window.num", "The number of sample windows used to measure usage for client quotas."),
     ("quota.window.size.seconds", "The length of each sample window for client quotas."),
@@ -475,6 +490,11 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("segment.index.bytes", "The index size at which a new segment is rolled."),
     ("segment.jitter.ms", "The maximum random jitter subtracted from segment.ms."),
     ("segment.ms", "The segment age at which a new segment is rolled."),
+    (
+        "server.max.startup.time.ms",
+        "How long a node may take to join its cluster and recover its logs before it exits. If unset, there is no \
+         limit.",
+    ),
     (
         "share.auto.offset.reset",
         "Where a share group starts in a partition that it has not consumed before: 'earliest', 'latest', or \
@@ -603,10 +623,18 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
 /// Names and descriptions of the configs that are stored and reported for compatibility but have no effect.
 pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("background.threads", "The number of threads for background tasks."),
+    ("consumer.assignor.offload.enable", "Whether a separate thread assigns the partitions of this consumer group."),
+    ("controller.performance.always.log.threshold.ms", "The duration above which a controller event is logged."),
+    ("controller.performance.sample.period.ms", "The interval between log messages about controller performance."),
+    ("controller.quorum.fetch.max.bytes", "The maximum size of a fetch from the metadata log."),
+    ("controller.quorum.fetch.snapshot.max.bytes", "The maximum size of a fetch from a metadata snapshot."),
+    ("cordoned.log.dirs", "The data directories that get no new partitions. See --retire-dir."),
     (
         "delete.records.purgatory.purge.interval.requests",
         "The purge interval of the DeleteRecords purgatory, in requests.",
     ),
+    ("errors.deadletterqueue.auto.create.topics.enable", "Whether missing dead-letter topics are created."),
+    ("errors.deadletterqueue.topic.name.prefix", "The required prefix of the names of dead-letter topics."),
     ("fetch.purgatory.purge.interval.requests", "The purge interval of the Fetch purgatory, in requests."),
     ("file.delete.delay.ms", "The delay before a deleted segment's file is removed from disk."),
     (
@@ -619,16 +647,39 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "The time after which a log is flushed. By default, Corelog flushes every record before acknowledging \
          it; see durability.",
     ),
+    ("follower.fetch.last.tiered.offset.enable", "Whether an empty follower skips the records in tiered storage."),
+    ("group.consumer.assignor.offload.enable", "Whether a separate thread assigns the partitions of consumer groups."),
     ("group.coordinator.append.linger.ms", "How long the group coordinator accumulates records before appending them."),
+    ("group.coordinator.background.threads", "The number of background threads of the group coordinator."),
+    ("group.coordinator.cached.buffer.max.bytes", "The largest buffer that the group coordinator reuses."),
     ("group.coordinator.threads", "The number of group coordinator threads."),
+    ("group.share.assignor.offload.enable", "Whether a separate thread assigns the partitions of share groups."),
     ("group.share.assignors", "The partition assignor for share groups."),
+    ("group.share.dlq.manager.class.name", "The Java class that writes to dead-letter topics."),
+    ("group.share.enable", "Whether share groups are enabled. The feature share.version decides that."),
+    ("group.share.initialize.retry.interval.ms", "The delay before share group state is initialized again."),
+    ("group.share.persister.class.name", "The Java class that stores share group state."),
+    ("group.streams.acceptable.recovery.lag", "The lag up to which a streams task counts as caught up."),
+    ("group.streams.assignor.offload.enable", "Whether a separate thread assigns the tasks of streams groups."),
+    ("group.streams.assignors", "The task assignors for streams groups."),
+    ("group.streams.initial.rebalance.delay.ms", "The delay before the first assignment of a streams group."),
     ("group.streams.max.size", "The maximum number of members in a streams group."),
     (
         "group.streams.max.standby.replicas",
         "The maximum number of standby replicas that can be configured for a streams group.",
     ),
+    ("group.streams.max.warmup.replicas", "The upper limit for the warm-up tasks of a streams group."),
+    ("group.streams.min.task.offset.interval.ms", "The lower limit for streams.task.offset.interval.ms."),
     ("group.streams.num.standby.replicas", "The default number of standby replicas per task in streams groups."),
+    ("group.streams.num.warmup.replicas", "The default number of warm-up tasks in streams groups."),
+    ("group.streams.rack.aware.assignment.tags", "The client tags over which standby tasks are spread."),
+    ("group.streams.task.offset.interval.ms", "The default interval between reports of task offsets."),
+    ("group.streams.topology.description.plugin.class", "The Java class that stores the topologies of streams groups."),
     ("index.interval.bytes", "The number of log bytes between two offset index entries."),
+    ("internal.metadata.delete.delay.millis", "The delay before a file of the metadata log is deleted."),
+    ("internal.metadata.log.segment.bytes", "The segment size of the metadata log."),
+    ("internal.metadata.max.batch.size.in.bytes", "The maximum size of a batch in the metadata log."),
+    ("internal.metadata.max.fetch.size.in.bytes", "The maximum size of a read from the metadata log."),
     ("interval.ms", "The interval at which clients push the metrics of this subscription."),
     ("log.cleaner.io.buffer.load.factor", "The maximum load factor of the log cleaner's deduplication buffer."),
     ("log.cleaner.io.buffer.size", "The memory for the log cleaner's I/O buffers, in bytes."),
@@ -668,6 +719,14 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "remote.log.index.file.cache.total.size.bytes",
         "The size of the local cache for index files from tiered storage.",
     ),
+    ("remote.log.index.file.cache.ttl.ms", "How long an unused index file from tiered storage stays cached."),
+    ("remote.log.manager.follower.thread.pool.size", "The number of threads with which followers read tiered storage."),
+    ("remote.log.manager.task.retry.backoff.max.ms", "The maximum delay before a tiered storage task is retried."),
+    ("remote.log.manager.task.retry.backoff.ms", "The initial delay before a tiered storage task is retried."),
+    (
+        "remote.log.manager.task.retry.jitter",
+        "The random variation of the delay before a tiered storage task is retried.",
+    ),
     ("replica.fetch.backoff.ms", "How long a follower waits after a fetch error."),
     ("replica.fetch.max.bytes", "The maximum number of bytes that a follower fetches per partition."),
     ("replica.fetch.min.bytes", "The minimum number of bytes that a follower's fetch waits for."),
@@ -691,7 +750,9 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("sasl.login.refresh.window.factor", "The fraction of a login credential's lifetime after which it is refreshed."),
     ("sasl.login.refresh.window.jitter", "The random jitter added to the refresh time of a login credential."),
     ("sasl.mechanism.inter.broker.protocol", "The SASL mechanism for inter-broker connections."),
+    ("share.assignor.offload.enable", "Whether a separate thread assigns the partitions of this share group."),
     ("share.coordinator.append.linger.ms", "How long the share coordinator accumulates records before appending them."),
+    ("share.coordinator.cached.buffer.max.bytes", "The largest buffer that the share coordinator reuses."),
     ("share.coordinator.load.buffer.size", "The read buffer size for loading the share group state topic."),
     ("share.coordinator.state.topic.compression.codec", "The compression codec of the share group state topic."),
     ("share.coordinator.threads", "The number of share coordinator threads."),
@@ -709,12 +770,16 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("ssl.provider", "The Java security provider for TLS."),
     ("ssl.secure.random.implementation", "The random number generator implementation for TLS."),
     ("ssl.trustmanager.algorithm", "The algorithm of the Java TLS trust manager."),
+    ("streams.acceptable.recovery.lag", "The lag up to which a task of this streams group counts as caught up."),
+    ("streams.assignor.offload.enable", "Whether a separate thread assigns the tasks of this streams group."),
     ("streams.heartbeat.interval.ms", "The heartbeat interval for members of this streams group."),
     ("streams.num.standby.replicas", "The number of standby replicas per task in this streams group."),
+    ("streams.num.warmup.replicas", "The number of warm-up tasks in this streams group."),
     (
         "streams.session.timeout.ms",
         "How long a member of this streams group may go without a heartbeat before it is removed.",
     ),
+    ("streams.task.offset.interval.ms", "The interval between reports of task offsets in this streams group."),
     (
         "transaction.abort.timed.out.transaction.cleanup.interval.ms",
         "The interval between checks for timed-out transactions.",
@@ -728,6 +793,13 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "transaction.two.phase.commit.enable",
         "Whether transactions may take part in a two-phase commit run by an external coordinator.",
     ),
+    (
+        "unclean.leader.election.interval.ms",
+        "The interval between checks for unclean elections. Corelog checks after every change of brokers or \
+         configs.",
+    ),
+    ("unstable.api.versions.enable", "Whether API versions that are still in development are served."),
+    ("unstable.feature.versions.enable", "Whether feature levels that are still in development can be enabled."),
 ];
 
 /// Returns true if the config `name` has an effect in Corelog.

@@ -91,7 +91,10 @@ impl TopicConfig {
             message_timestamp_before_max_ms: values.long("message.timestamp.before.max.ms"),
             message_timestamp_after_max_ms: values.long("message.timestamp.after.max.ms"),
             max_message_bytes: values.int("max.message.bytes").min(max_bytes),
-            segment_bytes: values.int("segment.bytes"),
+            segment_bytes: match values.int("internal.segment.bytes") {
+                ..=0 => values.int("segment.bytes"),
+                bytes => bytes,
+            },
             segment_index_bytes: values.int("segment.index.bytes"),
             segment_ms: values.long("segment.ms"),
             segment_jitter_ms: values.long("segment.jitter.ms"),
@@ -209,6 +212,14 @@ mod tests {
         assert_eq!((config.retention_ms, config.retention_bytes), (604_800_000, -1));
         assert_eq!(config.message_timestamp_after_max_ms, 3_600_000);
         assert_eq!(config.max_compaction_lag_ms, i64::MAX);
+    }
+
+    #[test]
+    fn internal_segment_bytes_replaces_segment_bytes() {
+        let own = [("internal.segment.bytes", "100"), ("segment.bytes", "2000000")];
+        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        topic_configs::check(&own).expect("the internal config has no minimum");
+        assert_eq!(TopicConfig::resolve(&own, &BrokerValues::default()).segment_bytes, 100);
     }
 
     #[test]

@@ -16,6 +16,17 @@ use crate::protocol::decoder::MAX_STRING_BYTES;
 /// that fits in a response.
 pub(crate) const MAX_VALUE_BYTES: usize = MAX_STRING_BYTES;
 
+/// The topic and group configs that Kafka defines as internal. DescribeConfigs lists them only when they are set.
+pub(crate) const LISTED_ONLY_IF_SET: [&str; 7] = [
+    "consumer.assignor.offload.enable",
+    "internal.segment.bytes",
+    "share.assignor.offload.enable",
+    "streams.acceptable.recovery.lag",
+    "streams.assignor.offload.enable",
+    "streams.num.warmup.replicas",
+    "streams.task.offset.interval.ms",
+];
+
 /// A config's type, with the code that DescribeConfigs gives it (`DescribeConfigsResponse.ConfigType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]

@@ -66,6 +66,7 @@ const fn def(
 
 /// The configs of a group, sorted by name.
 pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
+    def("consumer.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     def(
         "consumer.heartbeat.interval.ms",
         T::Int,
@@ -88,6 +89,7 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
             "group.consumer.max.session.timeout.ms",
         ]),
     ),
+    def("share.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     def("share.auto.offset.reset", T::String, "latest", V::ShareOffsetReset, None),
     def(
         "share.delivery.count.limit",
@@ -152,6 +154,8 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
             "group.share.max.session.timeout.ms",
         ]),
     ),
+    def("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0), None),
+    def("streams.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     def(
         "streams.heartbeat.interval.ms",
         T::Int,
@@ -164,6 +168,7 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
         ]),
     ),
     def("streams.num.standby.replicas", T::Int, "0", V::Between(0, 2), None),
+    def("streams.num.warmup.replicas", T::Int, "2", V::AtLeast(0), None),
     def(
         "streams.session.timeout.ms",
         T::Int,
@@ -175,6 +180,7 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
             "group.streams.max.session.timeout.ms",
         ]),
     ),
+    def("streams.task.offset.interval.ms", T::Int, "60000", V::AtLeast(1), None),
 ];
 
 /// The configs of a client metrics subscription (KIP-714), sorted by name.

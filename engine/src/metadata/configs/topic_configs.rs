@@ -1,6 +1,6 @@
 //! Topic config definitions and validation.
 //!
-//! The table is that of Kafka 4.1's `LogConfig.java`, without `internal.segment.bytes` and with Corelog's
+//! The table is that of Kafka 4.1's `LogConfig.java`, with Corelog's
 //! [`DURABILITY`] and [`RETENTION_TIME`]. Configs without an effect are stored and reported because tools set them (see
 //! `super::config_docs::IGNORED`).
 
@@ -79,6 +79,7 @@ pub(crate) const TOPIC_CONFIGS: &[TopicConfigDef] = &[
     def("flush.ms", T::Long, MAX, V::AtLeast(0), from!["log.flush.interval.ms", "log.flush.scheduler.interval.ms"]),
     def("follower.replication.throttled.replicas", T::List, "", V::ThrottledReplicas, from![]),
     def("index.interval.bytes", T::Int, "4096", V::AtLeast(0), from!["log.index.interval.bytes"]),
+    def("internal.segment.bytes", T::Int, "-1", V::Any, from![]),
     def("leader.replication.throttled.replicas", T::List, "", V::ThrottledReplicas, from![]),
     def("local.retention.bytes", T::Long, "-2", V::AtLeast(-2), from!["log.local.retention.bytes"]),
     def("local.retention.ms", T::Long, "-2", V::AtLeast(-2), from!["log.local.retention.ms"]),
@@ -181,7 +182,7 @@ mod tests {
 
     #[test]
     fn the_table_is_sorted_and_its_defaults_are_valid() {
-        assert_eq!(TOPIC_CONFIGS.len(), 33 + 2);
+        assert_eq!(TOPIC_CONFIGS.len(), 34 + 2);
         assert!(TOPIC_CONFIGS.is_sorted_by(|a, b| a.config.name < b.config.name));
         for def in TOPIC_CONFIGS {
             def.config

@@ -42,8 +42,11 @@ impl RetentionEnforcer {
         let yield_budget = YieldBudget::new(&self.context.io);
         let steady_for = interval.min(MAX_STABILITY_PERIOD);
         self.context.steady_clock.now_ms(&self.context.io, steady_for);
+        let initial_ms =
+            self.context.image().broker_values(&self.context.settings).known_number("log.initial.task.delay.ms");
+        let mut initial_delay = initial_ms.map(|ms| Duration::from_millis(ms.min(i32::MAX.into()) as u64));
         loop {
-            self.context.io.sleep(interval).await;
+            self.context.io.sleep(initial_delay.take().unwrap_or(interval)).await;
             if self.context.is_shutting_down() {
                 return;
             }

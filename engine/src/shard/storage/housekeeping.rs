@@ -41,8 +41,6 @@ pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The journal is a write-ahead log whose files are reused, so records must be moved out of old files. Copying is
 /// cheaper for small amounts: one write serves many logs, whereas segments need two writes and a flush per log.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
-/// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
-const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
 /// Maximum time spent deleting old segment files in one go. The same task also writes records from the journal to
 /// segments, so the journal fills up during this time.
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
@@ -203,11 +201,12 @@ impl Housekeeper {
     /// Expires producers that have been idle for `producer.id.expiration.ms`. Returns the delay until the next check.
     fn expire_producers(&self) -> Duration {
         let image = self.context.image();
-        let expiration_ms = image.broker_values(&self.context.settings).number("producer.id.expiration.ms");
-        let expiration = Duration::from_millis(u64::try_from(expiration_ms).unwrap_or(u64::MAX));
+        let values = image.broker_values(&self.context.settings);
+        let duration = |name| Duration::from_millis(u64::try_from(values.number(name)).unwrap_or(u64::MAX));
+        let expiration = duration("producer.id.expiration.ms");
         match self.store.producers.expire_idle(expiration, PRODUCER_EXPIRY_BATCH) {
             true => Duration::ZERO,
-            false => PRODUCER_EXPIRATION_CHECK.min(expiration / 8),
+            false => duration("producer.id.expiration.check.interval.ms").min(expiration / 8),
         }
     }
 

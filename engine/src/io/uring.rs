@@ -35,8 +35,8 @@ use task::CountedTask;
 use timers::Timers;
 
 pub use super::ring::system::{
-    Hangups, disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit,
-    use_builtin_resolvers,
+    Hangups, canonical_host_name, disk_space, inherited_cpus, max_address_space, permitted_cpus,
+    raise_descriptor_limit, use_builtin_resolvers,
 };
 pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;

@@ -1,8 +1,8 @@
 //! Safe wrappers for system calls that the standard library does not expose.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -191,6 +191,60 @@ pub(in crate::io) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0))?)) }
+}
+
+/// Opens a socket that listens on `port` at every IPv4 and IPv6 address, whatever `net.ipv6.bindv6only` says. Like
+/// the standard library, it sets SO_REUSEADDR.
+pub(in crate::io) fn listen_dual_stack(port: u16) -> io::Result<OwnedFd> {
+    let socket = stream_socket((std::net::Ipv6Addr::UNSPECIFIED, port).into())?;
+    let fd = socket.as_raw_fd();
+    for (level, name, value) in [(libc::SOL_SOCKET, libc::SO_REUSEADDR, 1), (libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)]
+    {
+        let value: libc::c_int = value;
+        // SAFETY: `value` is valid for the call, and has the given size.
+        check(unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size_of_val(&value) as _) })?;
+    }
+    // SAFETY: an all-zero `sockaddr_in6` is valid, and holds the wildcard address.
+    let mut address: libc::sockaddr_in6 = unsafe { std::mem::zeroed() };
+    (address.sin6_family, address.sin6_port) = (libc::AF_INET6 as _, port.to_be());
+    // SAFETY: `address` is valid for the call, and has the given size.
+    check(unsafe { libc::bind(fd, (&raw const address).cast(), size_of_val(&address) as _) })?;
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::listen(fd, libc::SOMAXCONN) })?;
+    Ok(socket)
+}
+
+/// Returns the machine's canonical host name as Java finds it: the name that the address of the host name maps back to.
+/// If either lookup fails, returns the host name itself. Blocks while it queries DNS.
+///
+/// # Errors
+/// If the machine has no host name.
+pub fn canonical_host_name() -> io::Result<String> {
+    let text = |bytes: &[u8]| Some(CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()?.to_owned());
+    let mut name = [0u8; libc::NI_MAXHOST as usize];
+    // SAFETY: `name` is valid for the given length.
+    check(unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) })?;
+    let host = text(&name).filter(|host| !host.is_empty()).ok_or(io::ErrorKind::NotFound)?;
+    let addresses = |host: &str| Vec::from_iter((host, 0).to_socket_addrs().into_iter().flatten());
+    let Some(own) = addresses(&host).into_iter().min_by_key(SocketAddr::is_ipv6) else { return Ok(host) };
+    // SAFETY: an all-zero value is valid for both types.
+    let (mut v4, mut v6): (libc::sockaddr_in, libc::sockaddr_in6) = unsafe { std::mem::zeroed() };
+    let (address, length) = match own.ip() {
+        IpAddr::V4(ip) => {
+            (v4.sin_family, v4.sin_addr.s_addr) = (libc::AF_INET as _, u32::from_ne_bytes(ip.octets()));
+            ((&raw const v4).cast::<libc::sockaddr>(), size_of_val(&v4))
+        }
+        IpAddr::V6(ip) => {
+            (v6.sin6_family, v6.sin6_addr.s6_addr) = (libc::AF_INET6 as _, ip.octets());
+            ((&raw const v6).cast(), size_of_val(&v6))
+        }
+    };
+    let (out, no_service) = (name.as_mut_ptr().cast(), std::ptr::null_mut());
+    // SAFETY: `address` and `name` are valid for the given lengths, and no service name is requested.
+    let result =
+        unsafe { libc::getnameinfo(address, length as _, out, name.len() as _, no_service, 0, libc::NI_NAMEREQD) };
+    let leads_back = |name: &String| addresses(name).contains(&own);
+    Ok(text(&name).filter(|name| result == 0 && leads_back(name)).unwrap_or(host))
 }
 
 /// Returns true if the peer has closed its side of the socket, even if received data is still unread.

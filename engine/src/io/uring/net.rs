@@ -1,7 +1,7 @@
 //! TCP listeners and streams of the io_uring backend. Nagle's algorithm is disabled.
 
 use std::io;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub struct UringListener {
 /// pending accepts keep the port bound until the kernel has torn down its io_uring instances.
 #[allow(clippy::disallowed_methods, reason = "this is where Io opens sockets")]
 pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<UringListener> {
-    let mut socket = TcpListener::bind(address);
+    let mut socket = bind(address);
     for tries in 0..BIND_TRIES {
         if !socket.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
             break;
@@ -42,11 +42,24 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
             );
         }
         io.sleep(BIND_PAUSE).await;
-        socket = TcpListener::bind(address);
+        socket = bind(address);
     }
     let socket = socket?;
     let address = socket.local_addr()?;
     Ok(UringListener { core: io.0.clone(), socket: Rc::new(socket), address })
+}
+
+/// The address `[::]` stands for IPv4 as well, and for IPv4 alone if the kernel has no IPv6.
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    if address.is_ipv4() || !address.ip().is_unspecified() {
+        return TcpListener::bind(address);
+    }
+    match system::listen_dual_stack(address.port()) {
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port()))
+        }
+        socket => socket.map(TcpListener::from),
+    }
 }
 
 /// Opens a TCP connection; see [`crate::io::Io::connect`].
@@ -74,7 +87,10 @@ impl UringListener {
         let socket = TcpStream::from(op::opened(result?));
         // This fails if the connection has already been reset, which the first read will report.
         let _ = socket.set_nodelay(true);
-        Ok((UringStream { core: self.core.clone(), socket: Rc::new(socket) }, peer.address()))
+        // A dual-stack socket reports an IPv4 peer as `::ffff:a.b.c.d`.
+        let mut peer = peer.address();
+        peer.set_ip(peer.ip().to_canonical());
+        Ok((UringStream { core: self.core.clone(), socket: Rc::new(socket) }, peer))
     }
 
     /// Returns the bound address; see [`crate::io::Listener::local_address`].

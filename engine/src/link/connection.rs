@@ -21,7 +21,7 @@ use futures_lite::future::or;
 use super::field::{Field, fields, variants};
 use super::frame::{self, Sender};
 use super::reader::FrameReader;
-use super::trust::{self, Trust};
+use super::trust::Trust;
 use crate::io::local::Notify;
 use crate::io::{Io, Stream};
 use crate::version::{Version, VersionOffer};
@@ -159,11 +159,11 @@ pub async fn open(
     preamble: Preamble,
 ) -> io::Result<(ShutdownOnDrop, Greeting)> {
     let mut errors = Vec::new();
-    for address in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
-        match with_timeout(io, CONNECT_TIMEOUT, io.connect(address)).await {
+    for resolved in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
+        match with_timeout(io, CONNECT_TIMEOUT, io.connect(resolved)).await {
             Ok(stream) => {
-                let stream = ShutdownOnDrop(trust.as_client(stream)?);
-                with_timeout(io, LINK_TIMEOUT, trust::authenticate(&stream.0)).await?;
+                let stream = ShutdownOnDrop(trust.as_client(stream, address)?);
+                with_timeout(io, LINK_TIMEOUT, trust.authenticate(&stream.0)).await?;
                 let peer = with_timeout(io, LINK_TIMEOUT, greet(io, &stream.0, local, preamble)).await?;
                 return Ok((stream, peer));
             }

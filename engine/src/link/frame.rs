@@ -99,6 +99,12 @@ fn header(sender: &Sender, version: Version, length: u32, crc_or_offer: u32) -> 
     header.freeze()
 }
 
+/// Checks that `start`, which may be incomplete or empty, can be the beginning of a frame.
+pub(super) fn check_magic(start: &[u8]) -> Result<(), FrameError> {
+    let matches = start.iter().zip(MAGIC.to_le_bytes()).all(|(found, expected)| *found == expected);
+    if matches { Ok(()) } else { Err(FrameError::BadMagic) }
+}
+
 /// A parsed frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {

@@ -25,9 +25,9 @@ use super::connection::{
 };
 use super::eviction::select_eviction_victim;
 use super::field::Field;
-use super::frame::Sender;
+use super::frame::{FrameError, Sender};
 use super::reader::FrameReader;
-use super::trust::{self, Trust};
+use super::trust::Trust;
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io, Listener, Stream};
 use crate::version::{NodeTooOld, Version, VersionOffer};
@@ -49,6 +49,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 /// Minimum interval between warnings about peers that belong to another cluster, fail authentication, or have no
 /// version in common with this node.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The advice for a peer that may be a Kafka client or tool.
+const CLIENT_REMEDY: &str = "Kafka clients must use a broker's listener, for example with --bootstrap-server. For \
+                             --bootstrap-controller, open a separate port with --controller-listen";
 
 /// An event from the inter-node connections.
 pub enum Event<M> {
@@ -88,6 +92,8 @@ pub struct Peers<M> {
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
+    /// Like `next_warning`, for peers that are not nodes. A client that keeps retrying must not hide other warnings.
+    next_client_warning: Cell<Instant>,
     /// The last peer that connected to this node, ignoring peers that have not joined any cluster. See
     /// [`Peers::last_inbound_peer`].
     last_inbound_peer: Cell<Option<Sender>>,
@@ -145,6 +151,7 @@ impl<M: PeerMessage> Peers<M> {
             accepted,
             deliver: Box::new(deliver),
             next_warning,
+            next_client_warning: Cell::default(),
             last_inbound_peer,
         });
         io.spawn(Class::Foreground, peers.clone().accept(listener, max_unidentified));
@@ -394,6 +401,16 @@ impl<M: PeerMessage> Peers<M> {
     async fn serve(self: Rc<Self>, number: u64, accepted: Rc<InboundConnection>, address: SocketAddr) {
         let served = self.serve_opened(&accepted, address).await;
         self.warn_on_auth_failure(&address, &served);
+        let cause = served.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<FrameError>());
+        if cause == Some(&FrameError::BadMagic)
+            && accepted.from.get().is_none()
+            && self.is_due(&self.next_client_warning)
+        {
+            tracing::warn!(
+                "closed a connection from {address} to the inter-node port (Kafka's controller listener), which does \
+                 not speak the Kafka protocol. {CLIENT_REMEDY}"
+            );
+        }
         self.accepted.borrow_mut().remove(&number);
         let InboundConnection { stream, .. } =
             Rc::into_inner(accepted).expect("a deregistered connection must have no other references");
@@ -413,7 +430,7 @@ impl<M: PeerMessage> Peers<M> {
     ///   core.
     async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<ShardPeer> {
         let (io, stream) = (&self.io, &accepted.stream);
-        connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))
+        connection::with_timeout(io, LINK_TIMEOUT, self.trust.authenticate(stream))
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
         let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;
@@ -492,17 +509,22 @@ impl<M: PeerMessage> Peers<M> {
         {
             tracing::warn!(
                 "inter-node authentication with peer {peer} failed ({error}); all nodes need the same \
-                 --cluster-secret, or certificates signed by the same --tls-ca"
+                 --cluster-secret, or certificates signed by the same --tls-ca. {CLIENT_REMEDY}"
             );
         }
     }
 
     fn may_warn(&self) -> bool {
-        let may = self.io.now() >= self.next_warning.get();
-        if may {
-            self.next_warning.set(self.io.now() + WARNING_INTERVAL);
+        self.is_due(&self.next_warning)
+    }
+
+    /// Returns true at most once per [`WARNING_INTERVAL`]. `next` holds the time of the next warning.
+    fn is_due(&self, next: &Cell<Instant>) -> bool {
+        let is_due = self.io.now() >= next.get();
+        if is_due {
+            next.set(self.io.now() + WARNING_INTERVAL);
         }
-        may
+        is_due
     }
 
     fn is_cluster_member(&self, sender: Sender) -> bool {

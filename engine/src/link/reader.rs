@@ -13,7 +13,7 @@ use futures_lite::future::or;
 
 use super::connection::{LINK_TIMEOUT, MAX_FRAME_BYTES};
 use super::field::Field;
-use super::frame::{HEADER_BYTES, Header, Sender};
+use super::frame::{HEADER_BYTES, Header, Sender, check_magic};
 use crate::io::{Io, LocalFuture, Stream};
 
 /// Size of the read buffer, and thus the maximum number of bytes of one frame that are copied out of it.
@@ -102,6 +102,8 @@ impl<'a> FrameReader<'a> {
                 self.buffer.advance(HEADER_BYTES);
                 return header.map_err(io::Error::other);
             }
+            // A Kafka request can be shorter than a header, and its client sends nothing more.
+            check_magic(&self.buffer).map_err(io::Error::other)?;
             let mut buffer = std::mem::take(&mut self.buffer);
             buffer.reserve(limit - buffer.len());
             self.buffer = self.receive(buffer, limit).await?;

@@ -1,8 +1,8 @@
 //! Inter-node authentication with mutual TLS.
 //!
-//! Invariant: frames are read only from peers whose certificate is signed by a trusted CA and contains [`NODE_NAME`].
-//! The signature is not sufficient, because clients may hold certificates from the same CA. All nodes are trusted
-//! equally, so one node can impersonate another.
+//! Invariant: frames are read only from peers whose certificate is signed by a trusted CA and contains [`NODE_NAME`],
+//! or passes the check of [`Trust::identify_nodes_with`]. The signature is not sufficient, because clients may hold
+//! certificates from the same CA. All nodes are trusted equally, so one node can impersonate another.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,7 +23,11 @@ pub const NODE_NAME: &str = "corelog-node";
 pub struct Trust {
     configs: Arc<Mutex<Option<Configs>>>,
     on_failure: Arc<OnceLock<FailureCallback>>,
+    node_check: Arc<OnceLock<NodeCheck>>,
 }
+
+/// Decides whether a verified certificate is that of a node. The error gives the reason why it is not.
+type NodeCheck = Box<dyn Fn(&CertificateDer<'_>) -> Result<(), String> + Send + Sync>;
 
 /// A callback that receives the address of a peer that failed authentication, and the reason.
 type FailureCallback = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
@@ -54,17 +58,68 @@ impl Trust {
         );
     }
 
-    /// Reports an error from [`authenticate`] to the callback. Plain disconnects are not reported.
+    /// Replaces the requirement for [`NODE_NAME`] with `check`, which must not block. The certificate of a node must then
+    /// be valid for the host at which other nodes reach it, as in Kafka.
+    ///
+    /// # Panics
+    /// Panics if a check is already registered.
+    pub fn identify_nodes_with(
+        &self,
+        check: impl Fn(&CertificateDer<'_>) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        assert!(self.node_check.set(Box::new(check)).is_ok(), "a check of node certificates is already registered");
+    }
+
+    /// Checks that `certificate` identifies a node, provided that a trusted CA has signed it.
+    ///
+    /// # Errors
+    /// The reason why it does not.
+    pub fn check_node(&self, certificate: &CertificateDer<'_>) -> Result<(), String> {
+        match self.node_check.get() {
+            Some(check) => check(certificate),
+            None if is_node_certificate(certificate) => Ok(()),
+            None => Err(format!(
+                "the certificate does not have the subject alternative name {NODE_NAME}, which is required for TLS \
+                 between cluster nodes; create one with `corelog cert --node`, or give all nodes the same \
+                 --cluster-secret FILE"
+            )),
+        }
+    }
+
+    /// Performs the TLS handshake and verifies that the peer has a node certificate. Succeeds immediately without TLS.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the peer fails authentication.
+    pub(super) async fn authenticate(&self, stream: &Stream) -> io::Result<()> {
+        if !stream.has_tls() {
+            return Ok(());
+        }
+        stream.handshake().await?;
+        let checked = match stream.peer_certificates().first() {
+            Some(certificate) => self.check_node(certificate),
+            None => Err("the peer has no certificate".to_owned()),
+        };
+        checked.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
+    /// Reports an error from [`Trust::authenticate`] to the callback. Plain disconnects are not reported.
     pub(super) fn report_failure(&self, peer: SocketAddr, error: &io::Error) {
         if let Some(on_failure) = self.on_failure.get().filter(|_| error.kind() == io::ErrorKind::InvalidData) {
             on_failure(peer, &error.to_string());
         }
     }
 
-    /// Enables TLS on an outbound connection, if TLS is configured. Call [`authenticate`] next.
-    pub(super) fn as_client(&self, stream: Stream) -> io::Result<Stream> {
+    /// Enables TLS on an outbound connection to `address` (`HOST:PORT`), if TLS is configured. Call
+    /// [`Trust::authenticate`] next.
+    pub(super) fn as_client(&self, stream: Stream, address: &str) -> io::Result<Stream> {
         let Some((_, config)) = self.configs() else { return Ok(stream) };
-        Ok(stream.with_tls(ClientConnection::new(config, node_name()).map_err(io::Error::other)?))
+        let name = match address.rsplit_once(':').filter(|_| self.node_check.get().is_some()) {
+            Some((host, _)) => {
+                ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?
+            }
+            None => node_name(),
+        };
+        Ok(stream.with_tls(ClientConnection::new(config, name).map_err(io::Error::other)?))
     }
 
     /// Enables TLS on an inbound connection, if TLS is configured.
@@ -75,24 +130,6 @@ impl Trust {
 
     fn configs(&self) -> Option<Configs> {
         self.configs.lock().expect("the TLS configuration mutex must not be poisoned").clone()
-    }
-}
-
-/// Performs the TLS handshake and verifies that the peer has a node certificate. Succeeds immediately without TLS.
-///
-/// # Errors
-/// Returns `InvalidData` if the peer fails authentication.
-pub(super) async fn authenticate(stream: &Stream) -> io::Result<()> {
-    if !stream.has_tls() {
-        return Ok(());
-    }
-    stream.handshake().await?;
-    match stream.peer_certificates().first().is_some_and(is_node_certificate) {
-        true => Ok(()),
-        false => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("the peer's certificate does not have the subject alternative name {NODE_NAME}"),
-        )),
     }
 }
 

@@ -13,7 +13,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use engine::io::describe_tls_error;
-use engine::link::trust::{NODE_NAME, Trust, is_node_certificate};
+use engine::link::trust::Trust;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -268,11 +268,8 @@ pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
 fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<LoadedTls, String> {
     let key = Arc::new(stores.certified_key()?);
     let is_inter_node = matches!(peer_auth, PeerAuth::Nodes(_));
-    if is_inter_node && !is_node_certificate(&key.cert[0]) {
-        return Err(format!(
-            "the certificate does not include the DNS name {NODE_NAME}, which is required for TLS between cluster \
-             nodes; create one with `corelog cert --node`, or give all nodes the same --cluster-secret FILE"
-        ));
+    if let PeerAuth::Nodes(trust) = peer_auth {
+        trust.check_node(&key.cert[0])?;
     }
     if !CertificateInfo::parse(&key.cert[0])?.allows_server_auth {
         return Err("the certificate is not valid for server authentication, so clients would reject it; create one \

@@ -231,8 +231,16 @@ async fn auto_create_topics(
     if names.is_empty() {
         return denied;
     }
-    let topic =
-        |name: &str| NewTopic { name: name.to_owned(), partitions: -1, replication_factor: -1, ..Default::default() };
+    // As in Kafka, this broker's own settings take precedence over those of the controller, which may have another file.
+    let own = |name: &str| broker.settings().static_configs.get(name).and_then(|text| text.trim().parse().ok());
+    let (own_partitions, own_factor): (Option<i32>, Option<i32>) =
+        (own("num.partitions"), own("default.replication.factor"));
+    let topic = |name: &str| NewTopic {
+        name: name.to_owned(),
+        partitions: own_partitions.unwrap_or(-1),
+        replication_factor: own_factor.map_or(-1, |factor| i16::try_from(factor).unwrap_or(i16::MAX)),
+        ..Default::default()
+    };
     let request =
         ControllerRequest::CreateTopics { topics: names.into_iter().map(topic).collect(), validate_only: false };
     let Some(ControllerReply::CreateTopics(created)) = changes::submit(broker, context, request).await else {

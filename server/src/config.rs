@@ -1,13 +1,17 @@
 //! Parses the command line, the environment and the configuration file into [`Settings`].
 //!
 //! Invariant: the result is either complete and consistent, or an error message that says what to change. Flags
-//! override environment variables, which override the file. This module opens no file except the configuration file.
+//! override environment variables, which override the file. The only other files that this module reads
+//! are those of config providers, and those that are mounted into the container image.
 
 mod cluster;
+mod container;
 mod environment;
+mod kraft;
 mod listeners;
 mod names;
 pub mod properties;
+mod providers;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,10 +23,13 @@ use clap::Args;
 
 use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
 use engine::metadata::configs::broker_configs::is_secret;
-use engine::node::{BypassPolicy, ClusterConfig, JournalLocation, MaxDisk};
+use engine::node::{BypassPolicy, ChosenClusterId, ClusterConfig, JournalLocation, MaxDisk};
 use engine::replication::ReplicationTimeouts;
 
+use self::container::ContainerSettings;
 use self::environment::Environment;
+use self::kraft::KraftSettings;
+use self::providers::Providers;
 use crate::cores::parse_cores;
 use crate::logging::{LogFormat, LogLevels, LogSettings};
 use crate::remote_store::{Location, RemoteConfig};
@@ -32,8 +39,8 @@ use crate::security::node::SecurityConfig;
 use crate::security::stores::read_file;
 
 /// The broker's flags. All except `--check-config` can also be set as `CORELOG_*` environment variables. All except
-/// `--config`, `--check-config`, `--set` and `--accept-loss` can be set in the configuration file, under the same name
-/// without the leading dashes.
+/// `--config`, `--check-config`, `--kafka-image`, `--set` and `--accept-loss` can be set in the configuration file,
+/// under the same name without the leading dashes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Serve {
     /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
@@ -63,6 +70,10 @@ pub struct Serve {
     /// Node id, unique within the cluster [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<i32>,
+    /// Cluster id that clients see. A new cluster takes this id, and a node of a cluster with another id refuses to start
+    /// [default: the id from kafka-storage.sh format, otherwise a random one]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    cluster_id: Option<String>,
     /// Initial controller quorum, such as 1@a:9093,2@b:9093,3@c:9093. Use the same list on every node. A node that is
     /// not listed joins as a broker [default: none, run as a single node]
     #[arg(long, value_name = "ID@HOST:PORT,...")]
@@ -152,6 +163,10 @@ pub struct Serve {
     /// with flag names and Kafka broker configs as keys
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Read the KAFKA_* variables, CLUSTER_ID and the files mounted below ROOT as Apache Kafka's container image does.
+    /// Corelog's image sets this flag to /
+    #[arg(long, value_name = "ROOT")]
+    kafka_image: Option<PathBuf>,
     /// Check the configuration, including certificates and resource limits, and exit without starting the node. Writes
     /// no file and opens no port
     #[arg(long)]
@@ -200,10 +215,12 @@ pub struct Serve {
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
     #[arg(skip)]
     retries_dns: bool,
-    /// Whether `server.properties` configures a secure protocol between nodes. See
-    /// [`SecurityConfig::wants_secure_nodes`].
+    /// The settings that `--kafka-image` has found; `None` without that flag.
     #[arg(skip)]
-    wants_secure_nodes: bool,
+    container: Option<ContainerSettings>,
+    /// The parts of a Kafka configuration that have no flag.
+    #[arg(skip)]
+    kraft: KraftSettings,
 }
 
 /// The broker's validated startup settings, merged from the flags and the configuration file.
@@ -212,8 +229,13 @@ pub struct Serve {
 pub struct Settings {
     /// The data directories; never empty.
     pub data_dirs: Vec<PathBuf>,
-    /// Number of directories at the end of `data_dirs` that are being decommissioned (`--retire-dir`).
+    /// Number of directories at the end of `data_dirs` that take no partitions: those being decommissioned
+    /// (`--retire-dir`), and `metadata_dir` unless it is also in `log.dirs`.
     pub retired_dirs: usize,
+    /// The entry of `data_dirs` for the metadata log (`metadata.log.dir`); `None` for the first.
+    pub metadata_dir: Option<PathBuf>,
+    /// The id that the cluster must have (`--cluster-id`).
+    pub cluster_id: Option<ChosenClusterId>,
     /// Where the journals are kept (`--journal-dir`, `--retire-journal-dir`).
     pub journal_location: JournalLocation,
     /// The client listeners: broker listeners first, then the controller listener if there is one.
@@ -344,10 +366,11 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
 }
 
 impl Serve {
-    /// Adds the `CORELOG_*` variables among `variables`, and the JAAS file in `KAFKA_OPTS`.
+    /// Adds the `CORELOG_*` variables among `variables`, the JAAS file in `KAFKA_OPTS` and, with `--kafka-image`, the
+    /// variables of Apache Kafka's image.
     ///
     /// # Errors
-    /// If a value is not UTF-8, or `CORELOG_ACCEPT_LOSS` is not a boolean.
+    /// If a value is not UTF-8, or `CORELOG_ACCEPT_LOSS` is not a boolean, or if a mounted file cannot be read.
     pub fn with_environment(
         mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -355,7 +378,10 @@ impl Serve {
         let variables = Vec::from_iter(variables);
         let kafka_opts = variables.iter().find(|(name, _)| name == "KAFKA_OPTS");
         self.jaas_file = kafka_opts.and_then(|(_, options)| jaas::file_in_options(&options.to_string_lossy()));
-        self.environment = Environment::new(variables)?;
+        self.environment = Environment::new(variables.clone())?;
+        fill(&mut self.kafka_image, self.environment.flags.get("kafka-image").map(PathBuf::from));
+        self.container =
+            self.kafka_image.as_deref().map(|root| ContainerSettings::read(root, &variables)).transpose()?;
         fill(&mut self.config, self.environment.flags.get("config").map(PathBuf::from));
         self.accept_loss |= parse_switch("accept-loss", self.environment.flags.get("accept-loss"))?;
         Ok(self)
@@ -407,13 +433,13 @@ impl Serve {
     /// A message that describes the problem and how to fix it.
     pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
         self.environment.warn_about_misspellings();
+        self.container.iter().for_each(ContainerSettings::warn_about_ignored);
         self.log_settings(file)?;
         let mut broker_configs = self.collect_broker_configs(file)?;
-        if self.listen.is_empty() {
-            self.listen.push(DEFAULT_LISTEN.to_owned());
-        }
+        self.apply_default_listener();
+        let (is_from_kafka, resolve_listener) = (self.kraft.has_kafka_listeners, |address: &str| self.resolve(address));
         let mut listeners =
-            listeners::read(&self.listen, &self.advertise, &broker_configs, |address| self.resolve(address))?;
+            listeners::read(&self.listen, &self.advertise, is_from_kafka, &broker_configs, resolve_listener)?;
         let (cluster, is_broker) = self.cluster(&mut listeners, &broker_configs)?;
         if (self.tls_cert.is_some() || self.tls_ca.is_some())
             && cluster.is_none()
@@ -426,6 +452,13 @@ impl Serve {
         }
         if let Some(rack) = self.rack.take() {
             broker_configs.insert("broker.rack".to_owned(), rack);
+        }
+        let wants_tiering = broker_configs.get("remote.log.storage.system.enable");
+        if is_broker && self.remote_store.is_none() && wants_tiering.is_some_and(|it| it.eq_ignore_ascii_case("true")) {
+            tracing::warn!("remote.log.storage.system.enable has no effect without --remote-store");
+        }
+        if let Some(dir) = self.kraft.metadata_dir.clone().filter(|dir| !self.data_dir.contains(dir)) {
+            self.retire_dir.push(dir);
         }
         let metrics = match self.metrics.as_deref() {
             Some("off") => None,
@@ -449,7 +482,8 @@ impl Serve {
             security: SecurityConfig {
                 is_insecure: self.insecure,
                 cluster_secret: self.cluster_secret,
-                wants_secure_nodes: self.wants_secure_nodes,
+                wants_secure_nodes: self.kraft.wants_secure_nodes,
+                controller_listener: self.kraft.controller_listener,
                 scram_users: self.scram_users,
                 metrics_auth: self.metrics_auth,
                 jaas_file: self.jaas_file,
@@ -480,6 +514,8 @@ impl Serve {
             journal_iops: self.journal_iops,
             zero_copy_send: self.zero_copy_send,
             retired_dirs: self.retire_dir.len(),
+            metadata_dir: self.kraft.metadata_dir,
+            cluster_id: self.cluster_id.map(|id| ChosenClusterId::new(&id, "--cluster-id (CLUSTER_ID)")).transpose()?,
             journal_location: journal_location(self.journal_dir, self.retire_journal_dir, &self.data_dir)?,
             data_dirs: data_dirs(self.data_dir, self.retire_dir)?,
             accept_loss: self.accept_loss,
@@ -487,14 +523,33 @@ impl Serve {
         })
     }
 
+    /// Adds the default listener if there is none. It is on loopback, except in a container whose only network setting
+    /// is `--insecure`, which gets the default of Apache Kafka's image.
+    fn apply_default_listener(&mut self) {
+        if !self.listen.is_empty() {
+            return;
+        }
+        let has_addresses = !self.advertise.is_empty()
+            || self.controllers.is_some()
+            || self.metrics.as_ref().is_some_and(|it| it != "off");
+        if self.container.is_some() && self.insecure && !has_addresses {
+            self.listen.push(":9092".to_owned());
+            self.advertise.push("localhost:9092".to_owned());
+        } else {
+            self.listen.push(DEFAULT_LISTEN.to_owned());
+        }
+    }
+
     fn has_properties_file(&self) -> bool {
         self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties")
     }
 
-    /// Returns the entries of the configuration file, overlaid with the flags that are set as environment variables.
+    /// Returns the entries of the configuration file, overlaid with the container's settings and then with the flags that
+    /// are set as environment variables.
     fn entries(&self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
         let file = file.unwrap_or_default();
         let mut entries = if self.has_properties_file() { properties::parse(file)? } else { read_toml(file)? };
+        self.container.iter().for_each(|container| container.overlay(&mut entries));
         let variables = self.environment.flags.clone().into_iter();
         entries.extend(variables.filter(|(flag, _)| !names::NOT_IN_FILE.contains(&flag.as_str())));
         Ok(entries)
@@ -505,7 +560,17 @@ impl Serve {
     fn collect_broker_configs(&mut self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
         let mut configs = self.entries(file)?;
         self.apply_file_flags(&mut configs)?;
-        if self.has_properties_file() {
+        let mut overrides = self.overrides()?;
+        let providers = Providers::take([&mut configs, &mut overrides])?;
+        let is_from_kafka = self.has_properties_file() || self.container.as_ref().is_some_and(|it| !it.is_empty());
+        for (name, value) in &mut configs {
+            match providers.expand(name, value) {
+                Ok(expanded) => *value = expanded,
+                Err(_) if overrides.contains_key(name) || is_from_kafka && !properties::is_used(name) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if is_from_kafka {
             self.apply_properties(&mut configs)?;
         }
         for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
@@ -514,6 +579,18 @@ impl Serve {
         if self.tls_ca.is_some() {
             configs.entry("ssl.client.auth".to_owned()).or_insert("required".to_owned());
         }
+        for (name, value) in overrides {
+            let value = providers.expand(&name, &value)?;
+            configs.insert(name, value);
+        }
+        self.apply_kafka_aliases(&mut configs)?;
+        configs.keys().try_for_each(|name| names::check_broker_config(name))?;
+        Ok(configs)
+    }
+
+    /// Returns the broker configs in `CORELOG_SET` and `--set`, which override the file.
+    fn overrides(&self) -> Result<BTreeMap<String, String>, String> {
+        let mut configs = BTreeMap::new();
         let from_environment = self.environment.flags.get("set").into_iter().flat_map(|lines| lines.lines());
         for (line, number) in from_environment.zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
             // The line is not shown, because it may be part of a secret.
@@ -524,7 +601,7 @@ impl Serve {
             let (key, value) = setting.split_once('=').ok_or_else(|| {
                 format!("--set {setting} has no value; use --set KEY=VALUE, for example --set num.partitions=8.")
             })?;
-            if is_secret(key.trim()) && !value.contains(ENV_PREFIX) {
+            if is_secret(key.trim()) && !providers::has_reference(value) {
                 return Err(format!(
                     "{key} is a secret, and command lines are visible to all users of this machine; put the setting \
                      in the --config file, or use '{key}=${{env:NAME}}'."
@@ -532,11 +609,6 @@ impl Serve {
             }
             configs.insert(key.trim().to_owned(), value.trim().to_owned());
         }
-        for (name, value) in &mut configs {
-            *value = expand_env(name, value)?;
-        }
-        self.apply_kafka_aliases(&mut configs)?;
-        configs.keys().try_for_each(|name| names::check_broker_config(name))?;
         Ok(configs)
     }
 
@@ -587,6 +659,7 @@ impl Serve {
         ] {
             fill(path, take(name).map(PathBuf::from));
         }
+        fill(&mut self.cluster_id, take("cluster-id"));
         fill(&mut self.controllers, take("controllers"));
         fill(&mut self.cluster_listen, take("cluster-listen"));
         fill(&mut self.cluster_advertise, take("cluster-advertise"));
@@ -642,6 +715,7 @@ impl Serve {
                 "process.roles is {roles}, but the roles are also set to {other}; remove one of the two settings."
             ));
         }
+        self.kraft.has_kafka_listeners = self.listen.is_empty() && configs.contains_key("listeners");
         fill_list(&mut self.listen, configs.remove("listeners"));
         fill_list(&mut self.advertise, configs.remove("advertised.listeners"));
         // Inter-node traffic always uses the dedicated cluster port.
@@ -678,35 +752,6 @@ fn fill_list(flag: &mut Vec<String>, file: Option<String>) {
     if let Some(list) = file.filter(|_| flag.is_empty()) {
         *flag = list.split(',').map(str::to_owned).collect();
     }
-}
-
-/// Prefix of an environment variable reference in a config value (Kafka's `EnvVarConfigProvider`).
-const ENV_PREFIX: &str = "${env:";
-
-/// Expands the `${env:NAME}` references in the value of config `name`.
-fn expand_env(name: &str, value: &str) -> Result<String, String> {
-    // Reject other config providers. Otherwise the reference itself would be used as a password.
-    let is_provider =
-        |word: &str| word != "env" && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if value.split("${").skip(1).filter_map(|rest| rest.split_once(':')).any(|(word, _)| is_provider(word)) {
-        return Err(format!(
-            "The setting {name} uses an unsupported config provider; set the value directly, or use ${{env:NAME}}."
-        ));
-    }
-    let mut parts = value.split(ENV_PREFIX);
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.try_fold(first, |text, part| {
-        let (variable, rest) = part
-            .split_once('}')
-            .ok_or(format!("The setting {name} has a {ENV_PREFIX} reference without a closing }}."))?;
-        let set = std::env::var(variable).map_err(|_| {
-            format!(
-                "The setting {name} refers to the environment variable {variable}, which is missing; set it before \
-                 starting the broker."
-            )
-        })?;
-        Ok(text + &set + rest)
-    })
 }
 
 /// Parses TOML into a flat map with dotted keys, so `log.retention.ms = 1` and `[log] retention.ms = 1` are equivalent.
@@ -753,8 +798,11 @@ fn format_value(name: &str, value: &toml::Value) -> Result<String, String> {
     })
 }
 
+/// Resolves an address to bind. Like Java, it prefers IPv4.
 fn resolve(address: &str) -> Result<SocketAddr, String> {
-    let found = address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+    let bindable = listeners::bindable(address);
+    let found =
+        listeners::parse_address(&bindable).and_then(|it| it.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6));
     found.ok_or_else(|| {
         format!("Cannot resolve the listen address \"{address}\"; expected HOST:PORT, for example {DEFAULT_LISTEN}.")
     })
@@ -763,8 +811,7 @@ fn resolve(address: &str) -> Result<SocketAddr, String> {
 /// Parses `HOST:PORT`, removing the brackets of an IPv6 host. Returns `None` if it is malformed, the host is empty or
 /// the port is 0.
 pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    let (host, port) = (host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?);
+    let (host, port) = listeners::parse_address(address)?;
     (!host.is_empty() && port > 0).then(|| (host.to_owned(), port))
 }
 
@@ -906,6 +953,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         .filter(|size| *size > 0)
         .ok_or_else(|| format!("the size \"{text}\" is out of range"))
 }
+
+#[cfg(test)]
+mod kafka_tests;
 
 #[cfg(test)]
 mod tests {

@@ -146,6 +146,8 @@ fn broker_config(
     let mut node = NodeConfig {
         data_dirs: settings.data_dirs.clone(),
         retired_dirs: settings.retired_dirs,
+        metadata_dir: settings.metadata_dir.clone(),
+        cluster_id: settings.cluster_id.clone(),
         journal_location: settings.journal_location.clone(),
         deletion_step_bytes: DELETION_STEP_BYTES,
         node_id: settings.node_id,

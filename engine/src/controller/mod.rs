@@ -292,17 +292,25 @@ impl Controller {
         after
     }
 
-    /// Returns the records that initialize a new cluster, or none if the cluster already has an id.
-    pub(crate) fn bootstrap_records(&self, cluster_id: impl FnOnce() -> Uuid) -> Vec<MetadataRecord> {
+    /// Returns the records that initialize a new cluster, or none if the cluster already has an id. `chosen_id` is the
+    /// cluster id that the operator wants clients to see; it needs [`Version::V4`].
+    pub(crate) fn bootstrap_records(
+        &self,
+        instance_id: impl FnOnce() -> Uuid,
+        chosen_id: Option<&str>,
+    ) -> Vec<MetadataRecord> {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
+        let version = self.settings.max_version();
         let records = [
-            MetadataRecord::Cluster { id: cluster_id().to_string() },
+            MetadataRecord::Cluster { id: instance_id().to_string() },
             features::enable_min_isr_version(),
             features::enable_share_groups(),
         ];
-        records.into_iter().chain(features::initial_version(self.settings.max_version())).collect()
+        let chosen_id = chosen_id.filter(|_| version >= Version::V4);
+        let chosen_id = chosen_id.map(|id| MetadataRecord::ChosenClusterId { id: id.to_owned() });
+        records.into_iter().chain(features::initial_version(version)).chain(chosen_id).collect()
     }
 
     /// Applies records from the metadata log. `last_offset` is the offset of the last one.

@@ -501,10 +501,11 @@ fn producer_id_blocks_do_not_overlap() {
 #[test]
 fn image_round_trips_through_records() {
     let mut cluster = Cluster::new(&[("num.partitions", "3")]);
-    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
+    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]), Some("orders"));
     cluster.controller.apply(&bootstrap, 0).expect("the bootstrap records apply");
-    assert_eq!(cluster.controller.image().cluster_id.len(), 22);
-    assert_eq!(cluster.controller.bootstrap_records(|| Uuid([78; 16])), []);
+    assert_eq!(cluster.controller.image().cluster_id, "orders");
+    assert_eq!(cluster.controller.image().instance_id.len(), 22);
+    assert_eq!(cluster.controller.bootstrap_records(|| Uuid([78; 16]), None), []);
     cluster.create(vec![topic("t1", -1, -1), topic("t2", 7, 1), with_config("durability", "relaxed")]);
     cluster
         .alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))])
@@ -687,7 +688,7 @@ fn long_lists_are_edited_in_linear_time() {
 #[test]
 fn min_insync_replicas_is_cluster_wide_with_elr() {
     let mut cluster = Cluster::new(&[("min.insync.replicas", "2")]);
-    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
+    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]), None);
     cluster.controller.apply(&bootstrap, 0).expect("the bootstrap records apply");
     let name = "min.insync.replicas";
     for (operation, value) in [(SET, Some("1")), (DELETE, None)] {

@@ -73,6 +73,7 @@ impl MetadataDelta {
             }
             // Shards derive no state from these records; they read the image on demand.
             MetadataRecord::Cluster { .. }
+            | MetadataRecord::ChosenClusterId { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
             | MetadataRecord::ProducerIds { .. }

@@ -41,8 +41,11 @@ const SETTING_BYTES: usize = 500;
 pub struct MetadataImage {
     /// The offset of the last metadata record applied, or −1 if none.
     pub offset: i64,
-    /// The cluster's id, as clients see it.
+    /// The cluster's id, as clients see it: the one that the operator has chosen, or else `instance_id`.
     pub cluster_id: String,
+    /// The random id that bootstrap has created. Unlike a chosen cluster id, it is never reused for a rebuilt cluster,
+    /// so it identifies the owner of data directories and of the remote store.
+    pub instance_id: String,
     /// Topics by id.
     pub topics: Map<Uuid, Arc<Topic>>,
     /// The total number of partitions of all topics.
@@ -96,6 +99,7 @@ impl Default for MetadataImage {
         MetadataImage {
             offset: -1,
             cluster_id: String::new(),
+            instance_id: String::new(),
             topics: Map::default(),
             partition_count: 0,
             deleted: Arc::default(),
@@ -276,6 +280,7 @@ impl MetadataImage {
             MetadataRecord::Acl { .. }
             | MetadataRecord::ScramSecret(_)
             | MetadataRecord::Cluster { .. }
+            | MetadataRecord::ChosenClusterId { .. }
             | MetadataRecord::Topic { .. }
             | MetadataRecord::Partition { .. }
             | MetadataRecord::ProducerIds { .. }
@@ -293,7 +298,8 @@ impl MetadataImage {
 
     fn change(&mut self, record: &MetadataRecord) -> Result<(), ApplyError> {
         match record {
-            MetadataRecord::Cluster { id } => self.cluster_id.clone_from(id),
+            MetadataRecord::Cluster { id } => (self.instance_id, self.cluster_id) = (id.clone(), id.clone()),
+            MetadataRecord::ChosenClusterId { id } => self.cluster_id.clone_from(id),
             MetadataRecord::Topic { id, name } => self.add_topic(*id, name)?,
             MetadataRecord::Partition { topic_id, partition, state } => {
                 self.set_partition(*topic_id, *partition, state)?;
@@ -405,6 +411,7 @@ impl MetadataImage {
         let MetadataImage {
             offset: _,
             cluster_id,
+            instance_id,
             topics,
             partition_count: _,
             deleted,
@@ -427,12 +434,13 @@ impl MetadataImage {
             setting_bytes: _,
         } = self;
         let mut records = Vec::new();
-        if !cluster_id.is_empty() {
-            records.push(MetadataRecord::Cluster { id: cluster_id.clone() });
+        if !instance_id.is_empty() {
+            records.push(MetadataRecord::Cluster { id: instance_id.clone() });
         }
         // Features come early, so that an older build sees the version before any record that it cannot decode.
         let feature = |(name, level): (&String, &i16)| MetadataRecord::Feature { name: name.clone(), level: *level };
         records.extend(features.iter().map(feature));
+        records.extend((cluster_id != instance_id).then(|| MetadataRecord::ChosenClusterId { id: cluster_id.clone() }));
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
         records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
         records.extend(

@@ -27,8 +27,14 @@ use crate::protocol::Uuid;
 /// One change to the metadata image.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MetadataRecord {
-    /// Sets the cluster id. This is the first record of the log.
+    /// Sets the instance id, which is also the cluster id unless the operator has chosen one. This is the first record
+    /// of the log.
     Cluster {
+        /// The random id that bootstrap has created.
+        id: String,
+    },
+    /// Sets the cluster id that the operator has chosen. Written only at bootstrap, from version 4.
+    ChosenClusterId {
         /// The cluster id as reported to clients.
         id: String,
     },
@@ -251,6 +257,7 @@ kinds! {
     RemotePointer = 27,
     RemoteOwner = 28,
     RemotePurge = 29,
+    ChosenClusterId = 30,
 }
 
 impl Kind {
@@ -306,6 +313,7 @@ impl MetadataRecord {
     fn kind(&self) -> Kind {
         match self {
             MetadataRecord::Cluster { .. } => Kind::Cluster,
+            MetadataRecord::ChosenClusterId { .. } => Kind::ChosenClusterId,
             MetadataRecord::Topic { .. } => Kind::Topic,
             MetadataRecord::Partition { .. } => Kind::Partition,
             MetadataRecord::RemoveTopic { .. } => Kind::RemoveTopic,
@@ -332,7 +340,7 @@ impl MetadataRecord {
 
     fn encode_body(&self, out: &mut BytesMut) {
         match self {
-            MetadataRecord::Cluster { id } => put_text(out, id),
+            MetadataRecord::Cluster { id } | MetadataRecord::ChosenClusterId { id } => put_text(out, id),
             MetadataRecord::Topic { id, name } => {
                 out.put_slice(&id.0);
                 put_text(out, name);
@@ -515,6 +523,7 @@ impl MetadataRecord {
 fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
     let decode = match kind {
         Kind::Cluster => decode_cluster,
+        Kind::ChosenClusterId => decode_chosen_cluster_id,
         Kind::Topic => decode_topic,
         Kind::Partition => decode_partition,
         Kind::RemoveTopic => decode_remove_topic,
@@ -555,6 +564,10 @@ fn decode_remote_purge(body: &mut Bytes) -> Option<MetadataRecord> {
 
 fn decode_cluster(body: &mut Bytes) -> Option<MetadataRecord> {
     Some(MetadataRecord::Cluster { id: get_text(body)? })
+}
+
+fn decode_chosen_cluster_id(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::ChosenClusterId { id: get_text(body)? })
 }
 
 fn decode_topic(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -947,9 +960,13 @@ mod tests {
         ]
     }
 
+    fn added_in_version_4() -> Vec<MetadataRecord> {
+        vec![MetadataRecord::ChosenClusterId { id: "orders".to_owned() }]
+    }
+
     #[test]
     fn records_round_trip() {
-        let records = [one_of_each(), added_in_version_3()].concat();
+        let records = [one_of_each(), added_in_version_3(), added_in_version_4()].concat();
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
@@ -962,6 +979,8 @@ mod tests {
         crate::link::samples::check_golden_bytes("v1/metadata-records", crate::version::Version::V1, &samples);
         let samples: Vec<_> = added_in_version_3().into_iter().map(sample).collect();
         crate::link::samples::check_golden_bytes("v3/metadata-records", crate::version::Version::V3, &samples);
+        let samples: Vec<_> = added_in_version_4().into_iter().map(sample).collect();
+        crate::link::samples::check_golden_bytes("v4/metadata-records", crate::version::Version::V4, &samples);
     }
 
     #[test]

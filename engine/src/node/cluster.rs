@@ -18,7 +18,7 @@ use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
 use super::vote::Vote;
-use super::{NodeConfig, StartError, health};
+use super::{ChosenClusterId, NodeConfig, StartError, health};
 use crate::controller::brokers::SuspectLogs;
 use crate::controller::node_info::NodeAnnouncement;
 use crate::controller::sessions::SessionTiming;
@@ -76,10 +76,16 @@ pub struct ClusterConfig {
 }
 
 impl NodeConfig {
-    fn member_config(&self, cluster: &ClusterConfig, data_dir: &Path) -> MemberConfig {
+    fn member_config(
+        &self,
+        cluster: &ClusterConfig,
+        data_dir: &Path,
+        cluster_id: Option<ChosenClusterId>,
+    ) -> MemberConfig {
         MemberConfig {
             directory: data_dir.join(METADATA_DIRECTORY),
             controllers: cluster.controllers.clone(),
+            cluster_id,
             listen: cluster.listen,
             trust: cluster.trust.clone(),
             settings: self.settings.clone(),
@@ -191,10 +197,11 @@ impl Core {
         &self,
         cluster: &ClusterConfig,
         data_dir: &Path,
+        cluster_id: Option<ChosenClusterId>,
     ) -> Result<(Rc<Member>, Sender), StartError> {
         assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
         let (member, core) = (Rc::<Member>::default(), self.clone());
-        let run = member.clone().run(self.io().clone(), self.config().member_config(cluster, data_dir));
+        let run = member.clone().run(self.io().clone(), self.config().member_config(cluster, data_dir, cluster_id));
         self.io().spawn(Class::Foreground, async move {
             let error: io::Error =
                 run.await.expect_err("the controller quorum task exited without an error, but must run until it fails");

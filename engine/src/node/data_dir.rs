@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use crate::shard::storage::removal::remove_dir_with_files;
 
 use super::strays::looks_like_partition;
-use super::{NodeConfig, StartError, identity};
+use super::{NodeConfig, StartError, identity, kafka_storage};
 use crate::io::{Io, OpenMode};
 use crate::limits::CHECKPOINT_RESERVE_BYTES;
 use crate::log::journal::lock;
@@ -53,6 +53,17 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
             Ok(())
         }
         flushed => flushed,
+    }
+}
+
+/// Like [`make_dir`], but also creates missing parents, as Kafka does for `log.dirs`.
+async fn make_dir_and_parents(io: &Io, dir: &Path) -> io::Result<()> {
+    match (make_dir(io, dir).await, dir.parent()) {
+        (Err(error), Some(parent)) if error.kind() == io::ErrorKind::NotFound && !parent.as_os_str().is_empty() => {
+            Box::pin(make_dir_and_parents(io, parent)).await?;
+            make_dir(io, dir).await
+        }
+        (made, _) => made,
     }
 }
 
@@ -152,6 +163,11 @@ pub(super) async fn find_metadata<'a>(
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
         let holds_records =
             has("@journal") || entries.iter().any(|entry| entry.is_dir && looks_like_partition(&entry.name));
+        let holds_records = holds_records
+            || has(kafka_storage::METADATA_PARTITION)
+                && kafka_storage::has_metadata_records(io, data_dir)
+                    .await
+                    .map_err(StartError::io_at("cannot list Kafka's metadata log in", data_dir))?;
         with_records = with_records.or(holds_records.then_some(data_dir));
         let metadata = data_dir.join(METADATA_DIRECTORY);
         let has_metadata = has(METADATA_DIRECTORY)
@@ -178,7 +194,8 @@ pub(super) async fn find_metadata<'a>(
         (None, Some(data_dir)) => Err(StartError(format!(
             "the data directory {} holds records but no metadata log (subdirectory @metadata). If @metadata is in \
              another data directory, add that one with --data-dir. Otherwise, restore an up-to-date copy of \
-             @metadata, or move the data directory away to start without its records",
+             @metadata, or move the data directory away to start without its records. Corelog cannot use the \
+             records of an Apache Kafka node",
             data_dir.display()
         ))),
         (None, None) => Ok(&data_dirs[0]),
@@ -189,7 +206,15 @@ pub(super) async fn find_metadata<'a>(
 /// asked the broker to move all data out of it. The broker can move partitions and journals, but not the metadata log.
 pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
     let active = &config.data_dirs[..config.active_dirs()];
-    if active.iter().any(|active| active == data_dir) {
+    let wanted = config.metadata_dir.as_deref();
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != data_dir) {
+        tracing::warn!(
+            "the metadata log is not in metadata.log.dir; to correct that, stop the node and move {} to {}",
+            data_dir.join(METADATA_DIRECTORY).display(),
+            wanted.display()
+        );
+    }
+    if wanted == Some(data_dir) || active.iter().any(|active| active == data_dir) {
         return Ok(());
     }
     let metadata = data_dir.join(METADATA_DIRECTORY);
@@ -229,7 +254,7 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
 
 /// Creates the data directory if needed and locks it for this process. The lock lasts as long as the returned file.
 pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, StartError> {
-    make_dir(io, data_dir)
+    make_dir_and_parents(io, data_dir)
         .await
         .map_err(StartError::io(format!("cannot create the data directory {}", data_dir.display())))?;
     let path = data_dir.join(identity::NAME);

@@ -149,7 +149,7 @@ pub(crate) async fn dry_run_startup_checks(
     let Some(node_id) = node_id.or(image.brokers.keys().next().copied()) else { return Ok(found) };
     let survey = DirScan::new(io, data_dirs, recovered, image).await?;
     let startup_check = async {
-        let directories = Directories::load(io, data_dirs, &image.cluster_id, node_id).await?;
+        let directories = Directories::load(io, data_dirs, &image.instance_id, node_id).await?;
         found.extend(directories.unreadable(data_dirs).map(corrupt));
         check_stale_directories(io, &directories.stale).await?;
         let data_dir = find_metadata(io, data_dirs, None).await?;

@@ -3,8 +3,11 @@
 //! In addition to Kafka's keys it records:
 //! - all of the broker's data directories, so that startup notices one that was omitted or replaced by another disk;
 //! - the number of journals;
+//! - the cluster's instance id, if the operator has chosen the cluster id;
 //! - the last startup that included this directory. A directory that missed a startup, because it was absent or
 //!   restored from a copy, is stale, and its partition data must not be treated as current.
+//!
+//! A file from `kafka-storage.sh format` supplies the cluster id and the directory id, and gains these keys.
 //!
 //! No record depends on this file. If it cannot be read or written, startup logs a warning and continues.
 
@@ -13,7 +16,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::StartError;
+use super::kafka_storage::KafkaProperties;
+use super::{ChosenClusterId, NodeConfig, StartError, identity};
 use crate::io::buffer::{Buffer, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
@@ -22,6 +26,8 @@ use crate::protocol::Uuid;
 pub(super) const NAME: &str = "meta.properties";
 /// Key prefix for each of the broker's data directories. The directory id completes the key, and the value is the path.
 const DIRECTORY: &str = "corelog.directory.";
+/// The `meta.properties` key for the cluster's instance id. It is omitted if the cluster id has the same value.
+const INSTANCE_ID: &str = "corelog.instance.id";
 /// The `meta.properties` key for the number of journals (per-shard write-ahead logs) that the broker has.
 const JOURNALS: &str = "corelog.journals";
 /// The `meta.properties` key for the broker's startup count, as of the last startup that used this data directory.
@@ -45,6 +51,7 @@ const SUM: &str = "corelog.crc32c=";
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MetaProperties {
     cluster_id: String,
+    instance_id: String,
     node_id: i32,
     directory_id: Uuid,
     /// The paths of all of the broker's data directories, by directory id.
@@ -65,7 +72,7 @@ struct MetaProperties {
 
 impl MetaProperties {
     fn parse(text: &str) -> Option<MetaProperties> {
-        let (text, sum) = text.split_once(SUM)?;
+        let (text, sum) = text.rsplit_once(SUM)?;
         if sum.trim_end() != format!("{:08x}", crc32c::crc32c(text.as_bytes())) {
             return None;
         }
@@ -75,6 +82,7 @@ impl MetaProperties {
         let number = |key: &str| value(key).and_then(|number| number.parse().ok()).unwrap_or(0);
         Some(MetaProperties {
             cluster_id: value("cluster.id")?.to_owned(),
+            instance_id: value(INSTANCE_ID).or(value("cluster.id"))?.to_owned(),
             node_id: value("node.id")?.parse().ok()?,
             directory_id: value("directory.id")?.parse().ok()?,
             directories: pairs().filter_map(directory).collect(),
@@ -88,6 +96,7 @@ impl MetaProperties {
     fn text(&self) -> String {
         let MetaProperties {
             cluster_id,
+            instance_id,
             node_id,
             directory_id,
             directories,
@@ -98,6 +107,9 @@ impl MetaProperties {
         } = self;
         let mut text = format!("version=1\ncluster.id={cluster_id}\nnode.id={node_id}\ndirectory.id={directory_id}\n");
         text.push_str(&format!("{JOURNALS}={journals}\n{STARTS}={starts}\n{COMPLETE_STARTS}={complete_starts}\n"));
+        if instance_id != cluster_id {
+            text.push_str(&format!("{INSTANCE_ID}={instance_id}\n"));
+        }
         if *is_starting {
             text.push_str(&format!("{IS_STARTING}=true\n"));
         }
@@ -105,6 +117,14 @@ impl MetaProperties {
         let sum = crc32c::crc32c(text.as_bytes());
         format!("{text}{SUM}{sum:08x}\n")
     }
+}
+
+/// The state of one directory's `meta.properties`.
+enum Found {
+    Own(MetaProperties),
+    Kafka(KafkaProperties),
+    /// The file is missing, unreadable or corrupt.
+    Nothing,
 }
 
 /// The `meta.properties` files of all of a broker's data directories: what each holds now, and what should be written
@@ -129,36 +149,39 @@ impl Directories {
     pub(super) async fn load(
         io: &Io,
         data_dirs: &[PathBuf],
-        cluster_id: &str,
+        instance_id: &str,
         node_id: i32,
     ) -> Result<Directories, StartError> {
         let mut stored: Vec<Option<MetaProperties>> = Vec::with_capacity(data_dirs.len());
+        let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
+        let mut ids: Vec<Uuid> = Vec::with_capacity(data_dirs.len());
         for dir in data_dirs {
-            let found = read(io, dir).await;
-            if let Some(found) = &found {
-                check(dir, found, cluster_id, node_id)?;
-                let same = |other: &Option<MetaProperties>| {
-                    other.as_ref().is_some_and(|other| other.directory_id == found.directory_id)
-                };
-                if let Some(at) = stored.iter().position(same) {
-                    let (one, other) = (data_dirs[at].display(), dir.display());
-                    return Err(StartError(format!(
-                        "the data directories {one} and {other} are copies of the same directory; remove the \
-                         older one from --data-dir"
-                    )));
+            let (id, found) = match read(io, dir).await {
+                Found::Own(found) => {
+                    check(dir, &found, instance_id, node_id)?;
+                    (found.directory_id, Some(found))
                 }
+                Found::Kafka(found) => (found.directory_id.unwrap_or_else(new_id), None),
+                Found::Nothing => (new_id(), None),
+            };
+            if let Some(at) = ids.iter().position(|other| *other == id) {
+                let (one, other) = (data_dirs[at].display(), dir.display());
+                return Err(StartError(format!(
+                    "the data directories {one} and {other} are copies of the same directory; remove the older one \
+                     from --data-dir"
+                )));
             }
+            ids.push(id);
             stored.push(found);
         }
-        let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
-        let ids: Vec<Uuid> =
-            stored.iter().map(|stored| stored.as_ref().map_or_else(new_id, |stored| stored.directory_id)).collect();
         // Use the journal count of the latest startup, since a stale directory's is outdated. On a tie take the lowest,
         // because a reduction may not have reached every directory.
         let newest = stored.iter().flatten().max_by_key(|stored| (stored.starts, Reverse(stored.journals)));
         let journals = newest.map_or(0, |stored| stored.journals);
         let known = stored.iter().flatten().flat_map(|stored| &stored.directories);
-        let missing: BTreeMap<&Uuid, &String> = known.filter(|(id, _)| !ids.contains(id)).collect();
+        // Kafka's tool can give a new disk the id of the old one, so its files do not prove that a directory is present.
+        let is_present = |id: &Uuid| stored.iter().flatten().any(|stored| stored.directory_id == *id);
+        let missing: BTreeMap<&Uuid, &String> = known.filter(|(id, _)| !is_present(id)).collect();
         let missing = missing.into_values().cloned().collect();
         let paths = data_dirs.iter().map(|dir| dir.display().to_string());
         let directories: BTreeMap<Uuid, String> = ids.iter().copied().zip(paths).collect();
@@ -171,7 +194,8 @@ impl Directories {
         };
         let stale = data_dirs.iter().zip(&stored).filter(is_stale).map(|(dir, _)| dir.clone()).collect();
         let desired = ids.iter().map(|id| MetaProperties {
-            cluster_id: cluster_id.to_owned(),
+            cluster_id: instance_id.to_owned(),
+            instance_id: instance_id.to_owned(),
             node_id,
             directory_id: *id,
             directories: directories.clone(),
@@ -181,6 +205,11 @@ impl Directories {
             is_starting: data_dirs.len() > 1,
         });
         Ok(Directories { desired: desired.collect(), stored, missing, stale, journals })
+    }
+
+    /// Sets the cluster id to write, which is the instance id until then.
+    pub(super) fn set_cluster_id(&mut self, cluster_id: &str) {
+        self.desired.iter_mut().for_each(|desired| cluster_id.clone_into(&mut desired.cluster_id));
     }
 
     /// Returns true if a data directory has been omitted from the configuration while recovery is unfinished. That is,
@@ -244,11 +273,52 @@ impl Directories {
     }
 }
 
-/// Returns the directories among `data_dirs` that have no `meta.properties`, although another one lists their path.
+/// Returns the cluster id that `config` or the files of `kafka-storage.sh format` name, if any. Changes no file, and must
+/// precede the locking of the directories, which ties them to the node id.
+///
+/// # Errors
+/// If a file of Kafka's is invalid or belongs to another node, or if two cluster ids differ.
+pub(super) async fn chosen_cluster_id(io: &Io, config: &NodeConfig) -> Result<Option<ChosenClusterId>, StartError> {
+    let mut chosen = config.cluster_id.clone();
+    for dir in &config.data_dirs {
+        let Ok(text) = read_text(io, dir).await else { continue };
+        let path = dir.join(NAME).display().to_string();
+        let found = KafkaProperties::parse(&text)
+            .map_err(|reason| StartError(format!("the file {path} {reason}; start with an empty data directory")))?;
+        let Some(KafkaProperties { cluster_id, node_id, .. }) = found else { continue };
+        if node_id != config.node_id {
+            return Err(StartError(format!(
+                "the file {path} belongs to node {node_id}, but this is node {}; correct node.id, or use another data \
+                 directory",
+                config.node_id
+            )));
+        }
+        let own = ChosenClusterId::new(&cluster_id, path.as_str()).map_err(StartError)?;
+        let first = chosen.get_or_insert(own);
+        if first.id() != cluster_id {
+            return Err(StartError(format!(
+                "{path} gives the cluster id {cluster_id}, but {} gives {}; use the same id in both",
+                first.source(),
+                first.id()
+            )));
+        }
+        if identity::node_of(io, dir).await.is_none() {
+            tracing::warn!(
+                "using the ids in Kafka's file {path}; feature levels, voters and SCRAM users that were given to \
+                 kafka-storage.sh have no effect. Create the first SCRAM users with --scram-users"
+            );
+        }
+    }
+    Ok(chosen)
+}
+
+/// Returns the directories among `data_dirs` that have no `meta.properties` of Corelog's, although another one lists
+/// their path. A start script may have formatted such a directory with Kafka's tool.
 pub(super) async fn emptied_dirs<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Vec<&'a Path> {
     let (mut used, mut without_file) = (Vec::new(), Vec::new());
     for dir in data_dirs {
         match read_text(io, dir).await {
+            Ok(text) if matches!(KafkaProperties::parse(&text), Ok(Some(_))) => without_file.push(dir.as_path()),
             Ok(text) => {
                 used.extend(MetaProperties::parse(&text).into_iter().flat_map(|it| it.directories.into_values()))
             }
@@ -260,16 +330,16 @@ pub(super) async fn emptied_dirs<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Vec<&
     without_file
 }
 
-fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> Result<(), StartError> {
-    if found.cluster_id == cluster_id && found.node_id == node_id {
+fn check(dir: &Path, found: &MetaProperties, instance_id: &str, node_id: i32) -> Result<(), StartError> {
+    if found.instance_id == instance_id && found.node_id == node_id {
         return Ok(());
     }
     Err(StartError(format!(
-        "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster {cluster_id}; \
+        "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster {instance_id}; \
          list only this node's own directories in --data-dir",
         dir.display(),
         found.node_id,
-        found.cluster_id
+        found.instance_id
     )))
 }
 
@@ -280,17 +350,16 @@ async fn read_text(io: &Io, dir: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
+async fn read(io: &Io, dir: &Path) -> Found {
     match read_text(io, dir).await {
-        Ok(text) => {
-            let found = MetaProperties::parse(&text);
-            if found.is_none() {
-                tracing::warn!(
-                    "the file {}/{NAME} is corrupt and will be rewritten with this node's id and cluster id",
-                    dir.display()
-                );
-            }
-            found
+        Ok(text) if let Some(found) = MetaProperties::parse(&text) => Found::Own(found),
+        Ok(text) if let Ok(Some(found)) = KafkaProperties::parse(&text) => Found::Kafka(found),
+        Ok(_) => {
+            tracing::warn!(
+                "the file {}/{NAME} is corrupt and will be rewritten with this node's id and cluster id",
+                dir.display()
+            );
+            Found::Nothing
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
@@ -300,7 +369,7 @@ async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
                     dir.display()
                 );
             }
-            None
+            Found::Nothing
         }
     }
 }
@@ -362,11 +431,38 @@ mod tests {
         let foreign = load(&["/a"], "two").expect_err("another cluster's directory must be rejected");
         assert!(foreign.contains("/a belongs to node 7 of cluster one"), "{foreign}");
         world.block_on(node, |io| async move {
-            let text = read(&io, Path::new("/a")).await.expect("meta.properties was just written").text();
+            let text = read_text(&io, Path::new("/a")).await.expect("meta.properties was just written");
             write(&io, Path::new("/b"), &text).await.expect("no disk faults are injected");
         });
         let copied = load(&["/a", "/b"], "one").expect_err("a copied directory must be rejected");
         assert!(copied.contains("/a and /b are copies of the same directory"), "{copied}");
+    }
+
+    #[test]
+    fn directory_that_kafka_formatted_again_counts_as_emptied() {
+        let world = World::new(1, Faults::none());
+        let node = world.add_node();
+        let kafka =
+            |id: &str| format!("#\nversion=1\nnode.id=7\ncluster.id=chosen\ndirectory.id={id}AAAAAAAAAAAAAAAAAAAA\n");
+        let start = || {
+            world.block_on(node, |io| async move {
+                let dirs = ["/a", "/b"].map(PathBuf::from);
+                let emptied = emptied_dirs(&io, &dirs).await.len();
+                let mut found = Directories::load(&io, &dirs, "one", 7).await.expect("the directories are usable");
+                found.set_cluster_id("chosen");
+                found.record_startup(&io, &dirs).await;
+                (emptied, found.missing)
+            })
+        };
+        world.put_file(node, Path::new("/a/meta.properties"), kafka("aa").as_bytes());
+        world.put_file(node, Path::new("/b/meta.properties"), kafka("bb").as_bytes());
+        assert_eq!([start(), start()], [(0, vec![]), (0, vec![])]);
+        world.put_file(node, Path::new("/b/meta.properties"), kafka("bb").as_bytes());
+        assert_eq!(start(), (1, vec!["/b".to_owned()]));
+        let rebuilt = world.block_on(node, |io| async move {
+            Directories::load(&io, &[PathBuf::from("/a")], "two", 7).await.is_err()
+        });
+        assert!(rebuilt, "a directory of an earlier cluster with the same chosen id must be rejected");
     }
 
     #[test]

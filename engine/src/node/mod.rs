@@ -20,6 +20,7 @@ mod events;
 mod health;
 mod identity;
 pub(crate) mod journal_dir;
+mod kafka_storage;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
@@ -33,6 +34,7 @@ mod vote;
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};
 pub use self::journal_dir::JournalLocation;
+pub use crate::quorum::cluster_id::ChosenClusterId;
 pub use crate::shard::storage::journal_bypass::BypassPolicy;
 pub use crate::shard::storage::max_disk::MaxDisk;
 
@@ -68,6 +70,11 @@ pub struct NodeConfig {
     /// Number of trailing entries of `data_dirs` that are being evacuated: their contents move to the other directories
     /// and nothing new is placed there.
     pub retired_dirs: usize,
+    /// The entry of `data_dirs` in which a new metadata log is created, or `None` for the first. If it is among the
+    /// `retired_dirs`, it keeps the metadata log but holds no partitions or journals.
+    pub metadata_dir: Option<PathBuf>,
+    /// The id that the cluster must have. With `None`, Kafka's `meta.properties` may name one.
+    pub cluster_id: Option<ChosenClusterId>,
     /// Where the journals are kept.
     pub journal_location: JournalLocation,
     /// The bytes of a deleted file that are normally freed at a time, at least 1. Smaller files are unlinked at once.
@@ -116,6 +123,13 @@ impl NodeConfig {
     /// Returns true if this node hosts partitions, false if it is only a controller.
     pub fn is_broker(&self) -> bool {
         self.shards > 0
+    }
+
+    /// Returns the data directories, beginning with the one for a new metadata log.
+    pub(super) fn metadata_dir_first(&self) -> Vec<PathBuf> {
+        let mut dirs = self.data_dirs.clone();
+        dirs.sort_by_key(|dir| Some(dir) != self.metadata_dir.as_ref());
+        dirs
     }
 
     /// Returns how many cores serve client connections, starting at core 0. On a broker, these are all the cores that

@@ -194,7 +194,7 @@ impl RemoteAdmin {
 
     async fn check_owner(&self) -> Result<(), StoreError> {
         let image = self.image();
-        self.client.check_owner(&image.cluster_id, image.remote.owner.as_deref()).await
+        self.client.check_owner(&image.instance_id, image.remote.owner.as_deref()).await
     }
 
     async fn submit(&self, request: ControllerRequest) -> Result<(), ApiError> {
@@ -209,7 +209,7 @@ impl RemoteAdmin {
         self.check_owner().await?;
         let image = self.image();
         if image.remote.owner.is_none() {
-            let marker = self.client.put_new_marker(&image.cluster_id).await?;
+            let marker = self.client.put_new_marker(&image.instance_id).await?;
             self.submit(ControllerRequest::ChangeRemote(vec![RemoteChange::Claim(marker)])).await?;
             self.check_owner().await?;
         }
@@ -219,8 +219,8 @@ impl RemoteAdmin {
     async fn claim_again(&self) -> Result<(), ApiError> {
         let image = self.image();
         if let Some(marker) = &image.remote.owner {
-            self.client.check_owner(&image.cluster_id, None).await?;
-            self.client.put_marker(&image.cluster_id, marker).await?;
+            self.client.check_owner(&image.instance_id, None).await?;
+            self.client.put_marker(&image.instance_id, marker).await?;
         }
         self.claim().await
     }

@@ -25,7 +25,7 @@ use super::journal_dir::JournalDir;
 use super::losses::{Losses, Resolution};
 use super::meta_properties::{self, Directories};
 use super::strays::{DirScan, PartitionLocations};
-use super::{StartError, identity};
+use super::{ChosenClusterId, StartError, identity};
 use crate::io::{Class, File};
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
@@ -106,10 +106,12 @@ impl Core {
 
     /// Starts a controller-only node. Any journals and logs from an earlier broker role are left untouched.
     async fn start_controller(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
+        let cluster_id = meta_properties::chosen_cluster_id(self.io(), self.config()).await?;
         self.hold_locks(self.claim_data_dirs().await?);
         let cluster = self.config().cluster.as_ref().expect("a controller-only node must have a cluster config");
-        let data_dir = find_metadata(self.io(), &self.config().data_dirs, None).await?;
-        let (member, sender) = self.join(cluster, data_dir).await?;
+        let candidates = self.config().metadata_dir_first();
+        let data_dir = find_metadata(self.io(), &candidates, None).await?;
+        let (member, sender) = self.join(cluster, data_dir, cluster_id).await?;
         self.unless_expelled(member.caught_up()).await?;
         let image = member.start_publishing();
         Ok((MetadataSource::Cluster(member, sender, data_dir.to_owned()), image))
@@ -120,10 +122,12 @@ impl Core {
         let data_dirs = &config.data_dirs;
         config.max_disk.map_or(Ok(()), |limit| limit.check(config.all_journal_bytes())).map_err(StartError)?;
         let emptied = self.find_emptied_dir().await?;
+        let cluster_id = meta_properties::chosen_cluster_id(io, config).await?;
         let lock_files = self.claim_data_dirs().await?;
         // A sole controller cannot get the metadata from anywhere else.
         let has_peers = config.cluster.iter().flat_map(|it| it.controllers.keys()).any(|id| *id != config.node_id);
-        let data_dir = find_metadata(io, data_dirs, emptied.filter(|_| has_peers)).await?;
+        let candidates = config.metadata_dir_first();
+        let data_dir = find_metadata(io, &candidates, emptied.filter(|_| has_peers)).await?;
         check_metadata_dir_active(data_dir, config)?;
         let mut journal_dir = JournalDir::claim(io, config, data_dir).await?;
         for dir in data_dirs {
@@ -134,12 +138,12 @@ impl Core {
         free_space_for_metadata(io, data_dir)
             .await
             .map_err(StartError::io_at("cannot free disk space for the metadata log in", data_dir))?;
-        let source = self.open_metadata(data_dir).await?;
-        let (cluster_id, sender) = match &source {
-            MetadataSource::SingleNode(controller) => (controller.image().cluster_id.clone(), None),
+        let source = self.open_metadata(data_dir, cluster_id).await?;
+        let (instance_id, sender) = match &source {
+            MetadataSource::SingleNode(controller) => (controller.image().instance_id.clone(), None),
             MetadataSource::Cluster(_, sender, _) => (sender.cluster_id.to_string(), Some(*sender)),
         };
-        let mut directories = Directories::load(io, data_dirs, &cluster_id, config.node_id).await?;
+        let mut directories = Directories::load(io, data_dirs, &instance_id, config.node_id).await?;
         check_stale_directories(io, &directories.stale).await?;
         let sources = journal_dir.sources();
         for data_dir in &sources {
@@ -189,6 +193,7 @@ impl Core {
         let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
         let Resolution { journals, .. } = losses.resolve(config, &directories, &scan)?;
         let locations = scan.remove_strays(journals).await.map_err(StartError::io(scan_failed))?;
+        directories.set_cluster_id(&image.cluster_id);
         directories.record_startup(io, data_dirs).await;
         journal_dir
             .pair(&lock_files)
@@ -204,15 +209,20 @@ impl Core {
         Ok((source, image))
     }
 
-    async fn open_metadata(&self, data_dir: &Path) -> Result<MetadataSource, StartError> {
+    async fn open_metadata(
+        &self,
+        data_dir: &Path,
+        cluster_id: Option<ChosenClusterId>,
+    ) -> Result<MetadataSource, StartError> {
         let config = self.config();
         if let Some(cluster) = &config.cluster {
             return self
-                .join(cluster, data_dir)
+                .join(cluster, data_dir, cluster_id)
                 .await
                 .map(|(member, sender)| MetadataSource::Cluster(member, sender, data_dir.to_owned()));
         }
-        let controller = SingleNodeController::open(self.io().clone(), data_dir, config.settings.clone()).await;
+        let controller =
+            SingleNodeController::open(self.io().clone(), data_dir, config.settings.clone(), cluster_id.as_ref()).await;
         let mut controller = controller.map_err(|error| StartError(error.to_string()))?;
         controller.set_limits(config.limits());
         Ok(MetadataSource::SingleNode(Box::new(controller)))

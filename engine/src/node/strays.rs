@@ -508,9 +508,9 @@ fn partition_of(name: &str) -> Option<i32> {
     partition.parse().ok().filter(|partition| !topic.is_empty() && *partition >= 0)
 }
 
-/// Returns true if `name` has the form of a partition directory's name.
+/// Returns true if `name` has the form of a partition directory's name, and a topic could have it.
 pub(super) fn looks_like_partition(name: &str) -> bool {
-    !name.starts_with('@') && partition_of(name).is_some()
+    !name.starts_with('@') && name != super::kafka_storage::METADATA_PARTITION && partition_of(name).is_some()
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ fields!(Identity { node_id, directory_id, controllers });
 /// another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapRecord {
-    /// The cluster's id.
+    /// The cluster's instance id, which is random.
     pub cluster_id: Uuid,
     /// The initial voters: the directory id of each listed node, by node id.
     pub voters: BTreeMap<i32, Uuid>,
@@ -65,8 +65,19 @@ pub struct Hello {
     /// The id of the current confirmation round, if any. Before creating a cluster, the node with the lowest id sends a
     /// random round id. Each other node repeats it to confirm that it has no cluster yet.
     pub round: Option<u64>,
+    /// The [chosen cluster id](super::cluster_id), which the bootstrap protocol does not read. Without `bootstrap`, it is
+    /// the id that the sender expects. With `bootstrap`, it is the id of a running cluster that rejects the receiver.
+    pub cluster_id: Option<String>,
 }
-fields!(Hello { identity, bootstrap, nonce, echo, round });
+fields!(Hello {
+    identity,
+    bootstrap,
+    nonce,
+    echo,
+    round,
+    #[since(V4)]
+    cluster_id
+});
 
 /// The reason why bootstrap has not completed, for reporting to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,6 +175,7 @@ impl Bootstrapper {
             nonce: self.nonce,
             echo,
             round: self.round,
+            cluster_id: None,
         }
     }
 

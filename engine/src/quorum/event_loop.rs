@@ -21,6 +21,7 @@ use futures_lite::future::or;
 
 use super::active::QuorumController;
 use super::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
+use super::cluster_id::ClusterIdAgreement;
 use super::forwarder::ControllerContact;
 use super::member::{Member, MemberConfig};
 use super::message::{ControllerHeartbeat, Lease, Message, NodeHeartbeat};
@@ -59,6 +60,7 @@ pub(super) struct EventLoop<'a> {
     /// The state machine that forms a new cluster with the other initial voters of the metadata quorum. `None` if this
     /// node cannot be one of those voters.
     bootstrapper: Option<Bootstrapper>,
+    cluster_id: ClusterIdAgreement,
     next_hello: Instant,
     next_warning: Instant,
     /// When this node's broker registration was last rejected.
@@ -97,6 +99,7 @@ impl<'a> EventLoop<'a> {
             peers,
             identity,
             bootstrapper,
+            cluster_id: ClusterIdAgreement::new(config.cluster_id.clone()),
             next_hello: io.now(),
             next_warning: io.now() + WARNING_INTERVAL,
             rejected_at: None,
@@ -111,6 +114,7 @@ impl<'a> EventLoop<'a> {
         if log.persistent().bootstrap.is_none() && self.config.is_sole_controller() {
             self.check_no_existing_cluster(log).await?;
         }
+        let mut id_conflict = None;
         while log.persistent().bootstrap.is_none() {
             let (seen, mut welcome) = (self.member.notify.generation(), None);
             if let Some(bootstrapper) = &mut self.bootstrapper {
@@ -118,7 +122,16 @@ impl<'a> EventLoop<'a> {
             }
             for event in self.member.take_events() {
                 match event {
-                    Event::Message(from, Message::Hello(hello), _) => self.on_hello(from, hello),
+                    Event::Message(from, Message::Hello(hello), _) => {
+                        if let (Some(_), Some(actual)) = (&hello.bootstrap, &hello.cluster_id) {
+                            self.cluster_id.check(actual).map_err(io::Error::other)?;
+                            continue;
+                        }
+                        match self.cluster_id.on_hello(&hello, &self.identity, &self.member.image()) {
+                            Ok(()) => self.on_hello(from, hello),
+                            Err(conflict) => id_conflict = Some(conflict),
+                        }
+                    }
                     Event::Message(_, Message::Welcome(bootstrap, epochs), _)
                         if !bootstrap.includes(&self.identity) =>
                     {
@@ -149,11 +162,10 @@ impl<'a> EventLoop<'a> {
             self.send_hellos(log.persistent().bootstrap.is_none());
             let wait = self.bootstrapper.as_ref().and_then(Bootstrapper::wait_reason);
             self.warn_periodically(|| {
-                wait.map_or(
+                id_conflict.take().or(wait.map(|it| it.to_string())).unwrap_or_else(|| {
                     "waiting to join the cluster: no node in --controllers has reported a running cluster yet"
-                        .to_owned(),
-                    |it| it.to_string(),
-                )
+                        .to_owned()
+                })
             });
             or(self.member.notify.notified_since(seen), self.io.sleep(POLL_INTERVAL)).await;
         }
@@ -341,7 +353,7 @@ impl<'a> EventLoop<'a> {
     /// Returns the metadata records that initialize a new cluster, such as those for its initial voters. They must be
     /// the first records in the Raft log. The result is empty if the cluster is already initialized.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
-        let mut records = controller.bootstrap_records(|| bootstrap.cluster_id);
+        let mut records = controller.bootstrap_records(|| bootstrap.cluster_id, self.cluster_id.expected());
         if controller.image().voters.is_empty() {
             for (id, directory_id) in &bootstrap.voters {
                 let address = self.config.controllers.get(id).cloned().unwrap_or_default();
@@ -369,6 +381,17 @@ impl<'a> EventLoop<'a> {
             }
             Event::Stream(..) => unreachable!("a replication connection was wrongly routed to the quorum event loop"),
         };
+        if let Message::Hello(hello) = &message
+            && let Err(conflict) = self.cluster_id.on_hello(hello, &self.identity, active.image())
+        {
+            let actual = &active.image().cluster_id;
+            if hello.bootstrap.is_none() && !actual.is_empty() {
+                let (bootstrap, cluster_id) = (Some(bootstrap.clone()), Some(actual.clone()));
+                self.peers.reply(from, Message::Hello(Hello { bootstrap, cluster_id, ..self.non_voter_hello() }));
+            }
+            self.warn_periodically(|| conflict);
+            return Ok(());
+        }
         match message {
             // Bootstrap F5: an empty node that is not an initial voter joins as a non-voter. Wait for the first entry,
             // because until then the bootstrap may be aborted.
@@ -492,6 +515,7 @@ impl<'a> EventLoop<'a> {
         voter.sync_voters(&image, bootstrap);
         self.member.set_receiving(active.receiving());
         if image.offset > self.member.image().offset {
+            self.cluster_id.check(&image.cluster_id).map_err(io::Error::other)?;
             if let Some((feature, level)) = features::unsupported(&image) {
                 return Err(io::Error::other(format!(
                     "the cluster has finalized {feature} at level {level}, which this version of Corelog \
@@ -595,12 +619,15 @@ impl<'a> EventLoop<'a> {
             return;
         }
         self.next_hello = self.io.now() + if is_empty { HELLO_INTERVAL } else { self.config.timing.heartbeat };
-        let non_voter_hello =
-            || Hello { identity: self.identity.clone(), bootstrap: None, nonce: 0, echo: None, round: None };
         for to in self.config.controllers.keys().filter(|id| **id != self.identity.node_id) {
-            self.peers
-                .send(*to, Message::Hello(self.bootstrapper.as_ref().map_or_else(non_voter_hello, |it| it.hello(*to))));
+            let hello = self.bootstrapper.as_ref().map_or_else(|| self.non_voter_hello(), |it| it.hello(*to));
+            let cluster_id = self.cluster_id.to_announce(&self.identity).filter(|_| hello.bootstrap.is_none());
+            self.peers.send(*to, Message::Hello(Hello { cluster_id, ..hello }));
         }
+    }
+
+    fn non_voter_hello(&self) -> Hello {
+        Hello { identity: self.identity.clone(), bootstrap: None, nonce: 0, echo: None, round: None, cluster_id: None }
     }
 
     fn warn_periodically(&mut self, message: impl FnOnce() -> String) {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::bootstrap::{BootstrapRecord, Identity};
+use super::cluster_id::ChosenClusterId;
 use super::event_loop::EventLoop;
 use super::forwarder::{ControllerContact, Forwarder};
 pub use super::message::Lease;
@@ -57,6 +58,8 @@ pub struct MemberConfig {
     /// The initial controllers, as `HOST:PORT` by node id. Once the cluster exists, the metadata defines the voters and
     /// this list only helps to find them (rule F7 in `engine/docs/replication.md`).
     pub controllers: BTreeMap<i32, String>,
+    /// The id that the cluster must have, or `None` to accept any.
+    pub cluster_id: Option<ChosenClusterId>,
     /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
     /// How this node authenticates other nodes.
@@ -534,7 +537,7 @@ async fn convert_single_node(
              voter. To join another cluster, empty the directory"
         )));
     }
-    let cluster_id = image.cluster_id.parse().map_err(|_| {
+    let cluster_id = image.instance_id.parse().map_err(|_| {
         io::Error::other(format!("the metadata log in {directory} does not contain a valid cluster id"))
     })?;
     let identity =

@@ -9,6 +9,7 @@
 
 mod active;
 pub mod bootstrap;
+pub mod cluster_id;
 mod event_loop;
 mod fields;
 mod forwarder;
@@ -34,6 +35,7 @@ use crate::metadata::records::{self, RecordError};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::{ApiError, ErrorCode};
 use crate::version::{NodeTooOld, Version};
+use cluster_id::ChosenClusterId;
 use storage::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 
 pub(crate) use storage::raft_log::committed_records;
@@ -79,6 +81,9 @@ pub(crate) enum QuorumError {
          node; start the broker with --controllers"
     )]
     ClusterMode(PathBuf),
+    /// The cluster has another id than the operator has chosen.
+    #[error("{0}")]
+    ClusterId(String),
     /// The initial records of a new cluster could not be written.
     #[error("{path}: {source}")]
     Bootstrap {
@@ -103,11 +108,13 @@ impl SingleNodeController {
     /// Opens and replays the metadata log in `data_dir`, or bootstraps a new cluster if there is none.
     ///
     /// # Errors
-    /// If the log is unreadable, unwritable, invalid or from cluster mode. The message is meant for the operator.
+    /// If the log is unreadable, unwritable, invalid or from cluster mode, or if the cluster's id is not `cluster_id`.
+    /// The message is meant for the operator.
     pub(crate) async fn open(
         io: Io,
         data_dir: &Path,
         settings: Arc<Settings>,
+        cluster_id: Option<&ChosenClusterId>,
     ) -> Result<SingleNodeController, QuorumError> {
         let path = data_dir.join(METADATA_DIRECTORY);
         let (log, recovered) = MetadataLog::open(&io, &path).await?;
@@ -122,7 +129,10 @@ impl SingleNodeController {
             replay(&mut controller, batch, recovered.last_index)?;
         }
         let mut single_node = SingleNodeController { io, controller, log, delta: MetadataDelta::default() };
-        single_node.bootstrap().await.map_err(|source| QuorumError::Bootstrap { path, source })?;
+        single_node.bootstrap(cluster_id).await.map_err(|source| QuorumError::Bootstrap { path, source })?;
+        if let Some(chosen) = cluster_id {
+            chosen.check(&single_node.image().cluster_id).map_err(QuorumError::ClusterId)?;
+        }
         single_node.delta = MetadataDelta::default();
         Ok(single_node)
     }
@@ -132,9 +142,11 @@ impl SingleNodeController {
         self.controller.set_limits(limits);
     }
 
-    async fn bootstrap(&mut self) -> io::Result<()> {
+    async fn bootstrap(&mut self, cluster_id: Option<&ChosenClusterId>) -> io::Result<()> {
         let io = self.io.clone();
-        let records = self.controller.bootstrap_records(|| random_id(&mut || io.random_u64()));
+        let records = self
+            .controller
+            .bootstrap_records(|| random_id(&mut || io.random_u64()), cluster_id.map(ChosenClusterId::id));
         let mut draft = Draft::new(&self.controller);
         let (encoded, after) = (records::encode_all(&records), self.controller.with_records(&records));
         draft.add(records, &encoded, after);

@@ -9,7 +9,7 @@ use crate::protocol::Uuid;
 
 async fn open(io: Io) -> SingleNodeController {
     let settings = Settings::new(1, BTreeMap::new()).expect("the default settings must be valid");
-    SingleNodeController::open(io, Path::new("/"), settings).await.expect("the metadata log must open")
+    SingleNodeController::open(io, Path::new("/"), settings, None).await.expect("the metadata log must open")
 }
 
 /// Opens the controller and registers its single broker, as startup does.

@@ -87,7 +87,7 @@ pub(super) fn remote_range(image: &MetadataImage, id: PartitionId) -> RemoteRang
 }
 
 async fn check_owner(client: Rc<StoreClient>, image: Arc<MetadataImage>) -> Result<(), StoreError> {
-    client.check_owner(&image.cluster_id, image.remote.owner.as_deref()).await
+    client.check_owner(&image.instance_id, image.remote.owner.as_deref()).await
 }
 
 /// A shard's access to the store, and to the pointers in the metadata.
@@ -229,7 +229,7 @@ impl RemoteTier {
         let has_owner = || self.context.image.borrow().remote.owner.is_some().then_some(());
         if has_owner().is_none() {
             self.check_owner().await?;
-            let marker = self.client.put_new_marker(&self.context.image().cluster_id).await?;
+            let marker = self.client.put_new_marker(&self.context.image().instance_id).await?;
             self.request_until(RemoteChange::Claim(marker), has_owner).await;
         }
         self.check_owner().await

@@ -93,6 +93,7 @@ impl Cluster {
         let config = MemberConfig {
             directory: self.nodes[id].directory.clone().into(),
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
+            cluster_id: None,
             listen: own,
             trust: Default::default(),
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the default settings are valid"),

@@ -31,6 +31,8 @@ impl TestNode {
         NodeConfig {
             data_dirs: vec!["/data".into()],
             retired_dirs: 0,
+            metadata_dir: None,
+            cluster_id: None,
             journal_location: JournalLocation::DataDirs,
             deletion_step_bytes: DELETION_STEP_BYTES,
             node_id: 1,

@@ -1,12 +1,17 @@
 //! Builds a node's cluster configuration from `--controllers`, `--roles` and the cluster address flags.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
-use engine::metadata::brokers::{CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
+use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use engine::node::ClusterConfig;
 
 use super::{Serve, host_and_port, listeners};
 use crate::security::listener::{ListenerConfig, Protocol};
+
+/// The distance between the port of a broker's inter-broker listener and its default inter-node port. Nodes that share a
+/// machine usually have ports that are 1, 100, 1,000 or 10,000 apart, which this number avoids.
+const INTER_NODE_PORT_OFFSET: u16 = 1_111;
 
 impl Serve {
     /// Builds the cluster configuration from the flags, and also returns whether the node has the broker role. The
@@ -57,17 +62,35 @@ impl Serve {
                  that controller and could start a separate cluster. Give every node its own node.id or --node-id."
             ));
         }
-        let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
-            format!(
-                "Node {node_id} is not in --controllers; set its address for inter-node connections with \
-                 --cluster-listen HOST:PORT."
-            )
-        })?)?;
+        let auto_joins =
+            configs.get("controller.quorum.auto.join.enable").is_some_and(|it| it.eq_ignore_ascii_case("true"));
+        if auto_joins && listed.is_none() && roles.is_none_or(|(_, is_controller)| is_controller) {
+            return Err(format!(
+                "controller.quorum.auto.join.enable is set, but node {node_id} would not become a voter by itself. \
+                 Remove the setting, start the node, and run `corelog cluster add-controller {node_id}`."
+            ));
+        }
+        let (listen, default_advertised) = match self.cluster_listen.as_deref().or(listed) {
+            Some(address) => (self.resolve(address)?, listed.map(str::to_owned)),
+            None => {
+                let derived = self.derive_inter_node_address(listeners, &controllers).filter(|_| is_broker);
+                let (listen, advertised) = derived.ok_or_else(|| {
+                    format!(
+                        "Node {node_id} is not in --controllers; set its address for inter-node connections with \
+                         --cluster-listen HOST:PORT."
+                    )
+                })?;
+                tracing::info!(
+                    "this broker listens for other nodes on {listen}, a port that Kafka does not use; allow it in \
+                     firewalls between the nodes, or choose another with --cluster-listen"
+                );
+                (listen, Some(advertised))
+            }
+        };
         let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
-        let cluster_endpoint = endpoint(
-            CLUSTER_LISTENER,
-            listeners::advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?,
-        );
+        let advertised = self.cluster_advertise.as_deref().or(default_advertised.as_deref());
+        let cluster_endpoint =
+            endpoint(CLUSTER_LISTENER, listeners::advertised("--cluster-advertise", advertised, listen)?);
         let endpoints: Vec<Endpoint> =
             listeners.iter().map(|it| it.advertised.clone()).chain([cluster_endpoint.clone()]).collect();
         listeners.retain(|_| is_broker);
@@ -101,6 +124,25 @@ impl Serve {
             Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
             is_broker,
         ))
+    }
+
+    /// Returns the bound and the advertised inter-node address of a broker whose `server.properties` file names none.
+    /// They have the hosts of the inter-broker listener. The port is [`INTER_NODE_PORT_OFFSET`] above that listener's, or
+    /// the next one that this node and the controllers do not use. Above the last port, the offset is subtracted.
+    fn derive_inter_node_address(
+        &self,
+        listeners: &[ListenerConfig],
+        controllers: &BTreeMap<i32, String>,
+    ) -> Option<(SocketAddr, String)> {
+        let name = self.kraft.inter_broker_listener.as_deref()?;
+        let listener = listeners.iter().find(|it| it.name() == name).or(listeners.first())?;
+        let of_controllers = controllers.values().filter_map(|address| Some(host_and_port(address)?.1));
+        let used: Vec<u16> = listeners.iter().map(|it| it.address.port()).chain(of_controllers).collect();
+        let own = listener.address.port();
+        let first = own.checked_add(INTER_NODE_PORT_OFFSET).unwrap_or_else(|| own - INTER_NODE_PORT_OFFSET);
+        let mut address = listener.address;
+        address.set_port((first..=u16::MAX).find(|port| !used.contains(port))?);
+        Some((address, brokers::address(&listener.advertised.host, address.port())))
     }
 }
 

@@ -2,24 +2,33 @@
 //! configs.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use engine::io::uring::canonical_host_name;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 
-use super::host_and_port;
 use crate::security::listener::{ListenerConfig, Protocol};
 use crate::security::node::METRICS_LISTENER;
 use crate::security::scope::{Configs, Scope};
 
-/// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. As in Kafka, an empty host means
-/// `0.0.0.0`.
+/// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. The host may be empty.
 pub(super) fn split(listener: &str) -> (Option<String>, String) {
-    let (name, address) = match listener.trim().split_once("://") {
-        Some((name, address)) => (Some(name.to_ascii_uppercase()), address),
-        None => (None, listener.trim()),
-    };
-    let is_wildcard = address.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
-    (name, if is_wildcard { format!("0.0.0.0{address}") } else { address.to_owned() })
+    match listener.trim().split_once("://") {
+        Some((name, address)) => (Some(name.to_ascii_uppercase()), address.to_owned()),
+        None => (None, listener.trim().to_owned()),
+    }
+}
+
+/// Returns the address to bind for `address`. As in Kafka, an empty host means every IPv4 and IPv6 address.
+pub(super) fn bindable(address: &str) -> String {
+    let has_no_host = address.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
+    if has_no_host { format!("[::]{address}") } else { address.to_owned() }
+}
+
+/// Parses `HOST:PORT`, removing the brackets of an IPv6 host. The host may be empty, and the port 0.
+pub(super) fn parse_address(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
 /// Returns the security protocol of listener `name`: its entry in `listener.security.protocol.map`, or else the
@@ -34,9 +43,13 @@ pub(super) fn protocol_of(name: &str, configs: &Configs) -> Option<Protocol> {
 }
 
 /// Builds the broker's client listeners. `resolve` converts `HOST:PORT` to the socket address to bind.
+///
+/// `is_from_kafka` says that `listen` is the value of `listeners`. The host `0.0.0.0` then includes IPv6, as it does in
+/// Java, and needs no advertised address of its own if another listener has one.
 pub(super) fn read(
     listen: &[String],
     advertise: &[String],
+    is_from_kafka: bool,
     configs: &Configs,
     resolve: impl Fn(&str) -> Result<SocketAddr, String>,
 ) -> Result<Vec<ListenerConfig>, String> {
@@ -47,7 +60,7 @@ pub(super) fn read(
         advertise.iter().map(|it| split(it)).map(|(name, at)| (name_of(name.or(only.clone())), at)).collect();
     let mut listeners: Vec<ListenerConfig> = Vec::new();
     for (name, given) in listen.iter().map(|it| split(it)) {
-        let (name, address) = (name_of(name), resolve(&given)?);
+        let (name, mut address) = (name_of(name), resolve(&given)?);
         let is_name =
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         if !is_name || [CLUSTER_LISTENER, METRICS_LISTENER].contains(&name.as_str()) {
@@ -68,10 +81,13 @@ pub(super) fn read(
                  SASL_SSL, or set listener.security.protocol.map={name}:SSL."
             )
         })?;
-        // Advertise the host name unresolved, because TLS clients check it against the certificate.
-        let as_given = host_and_port(&given).map(|_| given).filter(|_| protocol.has_tls());
-        let (host, port) =
-            advertised("--advertise", advertised_by_name.remove(&name).or(as_given).as_deref(), address)?;
+        let is_wildcard = address.ip().is_unspecified();
+        if is_from_kafka && is_wildcard && !advertise.is_empty() {
+            address.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
+        // A host name is advertised unresolved, because TLS clients check it against the certificate.
+        let wanted = advertised_by_name.remove(&name).or((!is_wildcard).then_some(given));
+        let (host, port) = advertised("--advertise", wanted.as_deref(), address)?;
         listeners.push(ListenerConfig {
             advertised: Endpoint { listener: name, host, port },
             ..ListenerConfig::new(protocol, address)
@@ -85,19 +101,31 @@ pub(super) fn read(
     }
 }
 
-/// Returns the host and port to advertise: `flag` if given, otherwise `listen`. Rejects wildcard addresses. `name` is
-/// the flag's name, for error messages.
+/// Returns the host and port to advertise for a listener that binds `listen`: `flag` if given, otherwise `listen`. `name`
+/// is the flag's name, for error messages.
+///
+/// As in Kafka, an empty host stands for the machine's canonical host name, and port 0 for the bound port. A listener on
+/// `[::]` also advertises that name by default.
+///
+/// # Errors
+/// If the result would be a wildcard address.
 pub(super) fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> Result<(String, u16), String> {
     let (host, port) = match flag {
-        Some(address) => host_and_port(address)
+        Some(address) => parse_address(address)
+            .map(|(host, port)| (host.to_owned(), if port == 0 { listen.port() } else { port }))
             .ok_or_else(|| format!("{name} {address} is not HOST:PORT, for example broker1.example.org:9092."))?,
+        None if listen.ip() == Ipv6Addr::UNSPECIFIED => (String::new(), listen.port()),
         None => (listen.ip().to_string(), listen.port()),
     };
+    let remedy = format!("set a reachable address with {name} HOST:PORT, or in advertised.listeners");
     if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
-            "The advertised host {host} is a wildcard address, which clients cannot connect to; set a reachable \
-             address with {name} HOST:PORT."
+            "The advertised host {host} is a wildcard address, which clients cannot connect to; {remedy}."
         ));
     }
+    if !host.is_empty() {
+        return Ok((host, port));
+    }
+    let host = canonical_host_name().map_err(|error| format!("This machine has no host name ({error}); {remedy}."))?;
     Ok((host, port))
 }

@@ -6,7 +6,7 @@ use engine::metadata::configs::{broker_configs, reference};
 use super::Serve;
 
 /// The flags that the configuration file cannot set.
-pub(super) const NOT_IN_FILE: [&str; 4] = ["accept-loss", "check-config", "config", "set"];
+pub(super) const NOT_IN_FILE: [&str; 5] = ["accept-loss", "check-config", "config", "kafka-image", "set"];
 
 /// Returns the names of the broker's flags, without the leading dashes.
 pub(super) fn flags() -> Vec<String> {

@@ -5,18 +5,14 @@
 //! - It is ignored and named in a single warning that lists all such settings.
 //! - It prevents startup, because ignoring it could grant access that Kafka would deny.
 
-use std::net::{SocketAddr, ToSocketAddrs};
-
-use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::{broker_configs, config_docs};
+use java_properties::PropertiesIter;
 
-use super::listeners::{protocol_of, split};
-use super::{Serve, fill, names};
-use crate::security::listener::Protocol;
-use crate::security::scope::{Configs, Scope};
+use super::{Serve, kraft, names};
+use crate::security::scope::Configs;
 
-const VOTERS: &str = "controller.quorum.voters";
-const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
+/// Kafka's default for `ssl.engine.factory.class`, which changes nothing.
+const DEFAULT_SSL_ENGINE: &str = "org.apache.kafka.common.security.ssl.DefaultSslEngineFactory";
 
 /// Prefixes of Kafka settings that control access. An unsupported setting with such a prefix prevents startup, unless
 /// it also matches [`IGNORABLE_PREFIXES`].
@@ -45,9 +41,23 @@ const IGNORABLE_PREFIXES: [&str; 12] = [
 /// # Errors
 /// A message with the number of the malformed line.
 pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
+    read(PropertiesIter::new(bytes))
+}
+
+/// Like [`parse`], for text that is already decoded.
+pub(super) fn parse_text(text: &str) -> Result<Configs, String> {
+    read(PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
+}
+
+/// Returns true if Corelog uses the value of the setting `name` in a `server.properties` file.
+pub(super) fn is_used(name: &str) -> bool {
+    let base_name = broker_configs::strip_listener_prefix(name).unwrap_or(name);
+    config_docs::has_effect(base_name) || base_name == "principal.builder.class" || kraft::SETTINGS.contains(&name)
+}
+
+fn read(mut lines: PropertiesIter<&[u8]>) -> Result<Configs, String> {
     let mut configs = Configs::new();
-    let read = java_properties::PropertiesIter::new(bytes)
-        .read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
+    let read = lines.read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
     read.map(|()| configs).map_err(|error| {
         format!("Line {} of the configuration file is not in Java properties format.", error.line_number().unwrap_or(0))
     })
@@ -58,10 +68,7 @@ impl Serve {
     ///
     /// Afterwards, `file` holds only the broker configs that have an effect in Corelog.
     pub(super) fn apply_properties(&mut self, file: &mut Configs) -> Result<(), String> {
-        let dirs = [file.remove("log.dirs"), file.remove("log.dir")].into_iter().flatten().next();
-        if let Some(dirs) = dirs.filter(|_| self.data_dir.is_empty()) {
-            self.data_dir = dirs.split(',').map(|dir| dir.trim().into()).collect();
-        }
+        self.apply_directory_properties(file);
         // The warning below would otherwise log a private key line by line.
         if file.keys().any(|name| name.starts_with("-----")) {
             return Err("The configuration file has a multi-line PEM value whose lines are parsed as separate \
@@ -84,7 +91,7 @@ impl Serve {
                 {
                     ignored.push(name.clone())
                 }
-                () if file[name].is_empty() => ignored.push(name.clone()),
+                () if ["", DEFAULT_SSL_ENGINE].contains(&file[name].as_str()) => ignored.push(name.clone()),
                 () => {
                     return Err(format!(
                         "The setting {} is not supported, and ignoring it could give clients more access than \
@@ -101,51 +108,6 @@ impl Serve {
         }
         Ok(())
     }
-
-    /// Translates the KRaft settings of a `server.properties` file to Corelog's command-line flags for clusters.
-    ///
-    /// The file's controller listener becomes the listener for traffic between nodes, including replication.
-    fn apply_quorum_properties(&mut self, file: &mut Configs) -> Result<(), String> {
-        let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();
-        let is_controller_listener =
-            |listener: &&str| split(listener).0.is_some_and(|name| names.split(',').any(|own| own.trim() == name));
-        let mut take = |key: &str| {
-            let all = file.remove(key).unwrap_or_default();
-            let (own, others): (Vec<&str>, Vec<&str>) =
-                all.split(',').filter(|it| !it.trim().is_empty()).partition(is_controller_listener);
-            file.extend((!others.is_empty()).then(|| (key.to_owned(), others.join(","))));
-            own.first().map(|listener| split(listener).1)
-        };
-        let (listen, advertise) = (take("listeners"), take("advertised.listeners"));
-        fill(&mut self.roles, file.remove("process.roles").filter(|roles| !roles.is_empty()));
-        let voters = file.get(VOTERS).filter(|voters| !voters.is_empty()).cloned();
-        if self.controllers.is_none() {
-            check_quorum(file, voters.as_deref(), |server| is_own(server, listen.as_deref(), advertise.as_deref()))?;
-        }
-        file.remove(VOTERS);
-        file.remove(BOOTSTRAP_SERVERS);
-        fill(&mut self.controllers, voters);
-        let between_brokers =
-            ["inter.broker.listener.name", "security.inter.broker.protocol"].map(|name| file.remove(name));
-        if self.controllers.is_none() {
-            return Ok(());
-        }
-        let mut listeners = names.split(',').chain(between_brokers.iter().flatten().map(String::as_str));
-        self.wants_secure_nodes =
-            listeners.any(|name| protocol_of(name.trim(), file).is_some_and(|it| it != Protocol::Plaintext));
-        // The inter-node listener inherits the controller listener's keystore and truststore.
-        let own = Scope::for_listener(names.split(',').next().unwrap_or_default().trim(), file).most_specific();
-        let stores = crate::security::stores::CONFIGS.iter().filter(|name| !name.ends_with(".type"));
-        let stores: Vec<_> = stores
-            .filter_map(|name| {
-                Some((broker_configs::listener_prefix(CLUSTER_LISTENER) + name, own.text(name)?.to_owned()))
-            })
-            .collect();
-        file.extend(stores);
-        fill(&mut self.cluster_listen, listen);
-        fill(&mut self.cluster_advertise, advertise);
-        Ok(())
-    }
 }
 
 /// Formats the name of a setting that has no effect, with a suggestion if it looks misspelled.
@@ -157,63 +119,4 @@ fn with_suggestion(name: &str) -> String {
         // A key that does not look like a config name may be a secret that ended up on its own line.
         None => "(redacted)".to_owned(),
     }
-}
-
-/// Checks that a `server.properties` file meant for a cluster lists the controllers. `voters` is the value of
-/// `controller.quorum.voters`.
-///
-/// Corelog cannot join a cluster through other settings, such as `controller.quorum.bootstrap.servers`. Without this
-/// check, the node would form a separate cluster and accept writes.
-fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
-    const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
-                          --controllers) on every node. To run a single node, remove the setting.";
-    // Bootstrap needs every listed voter, so with several voters no node can start a cluster by itself.
-    if voters.is_some_and(|voters| voters.contains(',')) {
-        return Ok(());
-    }
-    let voter = voters.and_then(|voter| voter.split_once('@')).map(|(_, address)| address.trim());
-    let servers = file.get(BOOTSTRAP_SERVERS).into_iter().flat_map(|list| list.split(','));
-    let servers: Vec<&str> = servers.map(str::trim).filter(|server| !server.is_empty()).collect();
-    if servers.len() > 1 || servers.iter().any(|server| Some(*server) != voter && !is_own(server)) {
-        return Err(format!(
-            "{BOOTSTRAP_SERVERS}={} appears to name another node, but Corelog cannot join a cluster through this \
-             setting. {REMEDY}",
-            servers.join(",")
-        ));
-    }
-    if voters.is_some() || !servers.is_empty() {
-        return Ok(());
-    }
-    let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
-    // An empty value counts too: it is usually a template variable that was not set.
-    match file.keys().find(|name| implies_cluster(name)) {
-        Some(name) => Err(format!("The setting {name} implies a cluster, but no controllers are configured. {REMEDY}")),
-        None => Ok(()),
-    }
-}
-
-/// Returns true if the address `server` is certain to refer to this node's controller listener. `listen` and
-/// `advertise` are that listener's bound and advertised addresses.
-///
-/// A wildcard such as `0.0.0.0` matches only loopback addresses, because any other address could belong to another
-/// machine.
-fn is_own(server: &str, listen: Option<&str>, advertise: Option<&str>) -> bool {
-    let Some(listen) = listen else { return false };
-    if server.eq_ignore_ascii_case(listen) || advertise.is_some_and(|own| server.eq_ignore_ascii_case(own)) {
-        return true;
-    }
-    let resolve = |address: &str| address.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
-    let (targets, mut bound) = (resolve(server), resolve(listen));
-    // A node that advertises one loopback address is not the node at another loopback address.
-    let advertised = advertise.map(resolve).unwrap_or_default();
-    if advertised.iter().any(|own| own.ip().is_loopback()) {
-        bound.retain(|own| !own.ip().is_unspecified());
-        bound.extend(advertised);
-    }
-    let reaches_listener = |target: &SocketAddr| {
-        let is_wildcard = |own: &SocketAddr| own.ip().is_unspecified() && own.port() == target.port();
-        bound.contains(target) || (target.ip().is_loopback() && bound.iter().any(is_wildcard))
-    };
-    // One DNS name can stand for all controllers, so no address may lead to another machine.
-    targets.iter().any(reaches_listener) && targets.iter().all(|it| reaches_listener(it) || it.ip().is_loopback())
 }

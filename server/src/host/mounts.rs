@@ -55,9 +55,12 @@ impl Mount {
     }
 }
 
-/// Returns the data directories that are not being retired, and the journal directory.
+/// Returns the data directories that are not being retired, the metadata directory and the journal directory.
 pub(super) fn storage_dirs(settings: &Settings) -> Vec<PathBuf> {
     let mut dirs = settings.data_dirs[..settings.data_dirs.len() - settings.retired_dirs].to_vec();
+    if let Some(dir) = settings.metadata_dir.as_ref().filter(|dir| !dirs.contains(dir)) {
+        dirs.push(dir.clone());
+    }
     if let JournalLocation::Separate(dir) = &settings.journal_location {
         dirs.push(dir.clone());
     }

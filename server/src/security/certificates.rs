@@ -8,7 +8,7 @@ use super::stores::{Store, Stores};
 
 /// Minimum length of the cluster secret in bytes. The nodes' certificate is derived from the secret, so anyone who can
 /// connect can test guesses against that certificate offline.
-const MIN_SECRET_BYTES: usize = 32;
+pub(super) const MIN_SECRET_BYTES: usize = 32;
 /// The PKCS#8 header that precedes the seed of an Ed25519 private key (RFC 8410, section 7).
 const ED25519_PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 

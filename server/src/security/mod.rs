@@ -11,6 +11,7 @@ pub mod authentication;
 pub mod authorizer;
 pub mod certificates;
 pub mod changes;
+pub mod controller_listener;
 mod error_response;
 pub mod jaas;
 pub mod listener;

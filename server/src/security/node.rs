@@ -16,7 +16,8 @@ use engine::node::ClusterConfig;
 
 use super::audit::Audit;
 use super::certificates;
-use super::listener::{Listener, ListenerConfig};
+use super::controller_listener::{ControllerListener, DerivedSecret};
+use super::listener::{Listener, ListenerConfig, Protocol};
 use super::principal::{ANONYMOUS, principal_of, super_users};
 use super::sasl::constant_time_eq;
 use super::scope::{Configs, Scope};
@@ -54,6 +55,8 @@ pub struct SecurityConfig {
     pub cluster_secret: Option<PathBuf>,
     /// Whether the `server.properties` file configures TLS or SASL between nodes.
     pub wants_secure_nodes: bool,
+    /// The controller listener of the `server.properties` file, in a cluster.
+    pub controller_listener: Option<ControllerListener>,
     /// File with the initial SCRAM users (`--scram-users`).
     pub scram_users: Option<PathBuf>,
     /// File with the credentials for the metrics endpoint (`--metrics-auth`).
@@ -98,7 +101,7 @@ impl Security {
     /// # Errors
     /// A message that describes the problem and how to fix it.
     pub fn new(listeners: &[ListenerConfig], configs: &Configs, flags: &SecurityConfig) -> Result<Security, String> {
-        check_prefixes(listeners, configs)?;
+        check_prefixes(listeners, flags.controller_listener.as_ref(), configs)?;
         let jaas_file = flags.jaas_file.as_deref();
         let listeners = listeners.iter().map(|config| Listener::new(config.clone(), configs, jaas_file).map(Arc::new));
         let security = Security {
@@ -152,7 +155,7 @@ impl Security {
     }
 
     /// Sets up authentication between nodes: with the cluster secret if given, otherwise with a node certificate if
-    /// there is one, otherwise none.
+    /// there is one, otherwise with the credentials of Kafka's controller listener, otherwise none.
     ///
     /// # Errors
     /// If the credentials are invalid, or if they are required but missing.
@@ -167,12 +170,19 @@ impl Security {
             format!("Cannot set up TLS between nodes: {reason}")
         });
         let has_own = scope.most_specific().level_with(&["ssl.keystore.location", "ssl.keystore.key"]).is_some();
-        if has_own
-            || Stores::read(&scope)
-                .map_err(tls_error)?
-                .certified_key()
-                .is_ok_and(|key| trust::is_node_certificate(&key.cert[0]))
+        let has_node_certificate = Stores::read(&scope)
+            .map_err(tls_error)?
+            .certified_key()
+            .is_ok_and(|key| trust::is_node_certificate(&key.cert[0]));
+        let controller = flags.controller_listener.as_ref().filter(|_| !has_node_certificate);
+        if let Some(with_sasl) = controller.filter(|it| it.protocol.has_sasl())
+            && let Some(secret) = with_sasl.derive_secret(&self.configs, flags.jaas_file.as_deref())?
         {
+            return install_derived_secret(&secret, cluster, flags);
+        }
+        let with_tls = controller.filter(|it| it.protocol == Protocol::Ssl);
+        with_tls.map_or(Ok(()), |it| it.identify_nodes(&cluster.trust, &self.configs)).map_err(tls_error)?;
+        if has_own || has_node_certificate || with_tls.is_some() {
             self.cluster_tls = Some(
                 Tls::new(CLUSTER_LISTENER, PeerAuth::Nodes(cluster.trust.clone()), &self.configs).map_err(tls_error)?,
             );
@@ -182,8 +192,16 @@ impl Security {
             "Give all nodes the same --cluster-secret FILE, or use --tls-ca and a --tls-cert that includes \
              the DNS name {NODE_NAME} (`corelog cert` creates one)"
         );
+        // In Kafka too, anyone who can reach a plaintext controller listener can act as a node.
+        let has_open_quorum = controller.is_some_and(|it| it.protocol == Protocol::Plaintext);
+        if flags.wants_secure_nodes && has_open_quorum {
+            tracing::warn!(
+                "replication does not use the TLS or SASL of the inter-broker listener, because it shares the port and \
+                 the protocol of the controller listener, which is PLAINTEXT. {remedy}"
+            );
+        }
         match cluster.listen {
-            _ if flags.wants_secure_nodes => Err(format!(
+            _ if flags.wants_secure_nodes && !has_open_quorum => Err(format!(
                 "The configuration requires TLS or SASL between nodes, but this node has no cluster secret or node \
                  certificate to authenticate with. {remedy}"
             )),
@@ -245,6 +263,29 @@ impl Security {
     }
 }
 
+/// Makes the nodes authenticate each other with the password of Kafka's controller listener.
+fn install_derived_secret(
+    derived: &DerivedSecret,
+    cluster: &ClusterConfig,
+    flags: &SecurityConfig,
+) -> Result<(), String> {
+    if derived.password_bytes < certificates::MIN_SECRET_BYTES && !is_local(cluster.listen) {
+        let danger = format!(
+            "anyone who can reach {} can test guesses of the controller listener's password offline. Use a password \
+             of at least {} bytes, or give all nodes the same --cluster-secret FILE",
+            cluster.listen,
+            certificates::MIN_SECRET_BYTES
+        );
+        if !flags.is_insecure {
+            return Err(format!(
+                "The password between nodes is too short: {danger}; or accept the risk with --insecure"
+            ));
+        }
+        tracing::warn!("--insecure: {danger}");
+    }
+    tls::install_node_stores(certificates::stores_from_secret(derived.secret.as_bytes())?, &cluster.trust)
+}
+
 /// Returns true if `name` is a listener's keystore or truststore config that can change dynamically. The stores for
 /// inter-node connections cannot: dynamic configs are part of the cluster metadata, which a node can only fetch over
 /// those connections.
@@ -270,9 +311,13 @@ pub fn is_security_config(name: &str) -> bool {
 
 /// Checks for `listener.name.*` configs that would have no effect, and either fails or logs a warning. They are not
 /// silently ignored, because the operator presumably relies on them.
-fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(), String> {
+fn check_prefixes(
+    listeners: &[ListenerConfig],
+    controller: Option<&ControllerListener>,
+    configs: &Configs,
+) -> Result<(), String> {
     let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, METRICS_LISTENER]);
-    let served: Vec<String> = served.map(listener_prefix).collect();
+    let served: Vec<String> = served.chain(controller.map(|it| it.name.as_str())).map(listener_prefix).collect();
     // Nodes with different roles may share one configuration file.
     let mapped = configs.get("listener.security.protocol.map").into_iter().flat_map(|map| map.split(','));
     let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim())).chain(["controller"]);

@@ -15,6 +15,7 @@ mod disk_faults;
 mod few_descriptors;
 mod first_checkpoint;
 mod host;
+mod kafka_configs;
 mod large_batches;
 mod large_machines;
 mod log;

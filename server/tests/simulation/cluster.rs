@@ -253,6 +253,8 @@ impl Broker {
         let node = NodeConfig {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,
+            metadata_dir: None,
+            cluster_id: None,
             journal_location: self.journal_location(),
             deletion_step_bytes: self.deletion_step_bytes.get(),
             node_id: self.node_id,

@@ -12,7 +12,7 @@ impl Cluster {
     /// older build's bootstrap.
     fn of_four(legacy: Option<&str>) -> Cluster {
         let mut cluster = Cluster::new(&[]);
-        let mut records = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
+        let mut records = cluster.controller.bootstrap_records(|| Uuid([77; 16]), None);
         if let Some(value) = legacy {
             records[1] = MetadataRecord::BrokerConfig { broker: None, name: MIN.into(), value: Some(value.into()) };
         }

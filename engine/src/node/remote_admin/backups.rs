@@ -84,7 +84,7 @@ impl Backups {
     async fn write_metadata(&mut self) -> Result<(), ApiError> {
         let (image, core) = (self.admin.image(), self.admin.core.clone());
         let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
-        let directory = backup::metadata_directory(&image.cluster_id);
+        let directory = backup::metadata_directory(&image.instance_id);
         if is_single_node || image.brokers.keys().find(|id| !image.is_fenced(**id)) == Some(&own) {
             self.write(directory, 0, &SavedMetadata::of(&image, &YieldBudget::new(core.io())).await, false).await?;
         } else {
@@ -100,7 +100,7 @@ impl Backups {
         let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(()) };
         for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, it)| is_single_node || it.leader == own) {
             if let Some(offsets) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
-                let directory = format!("{}/{partition}", backup::offsets_directory(&image.cluster_id));
+                let directory = format!("{}/{partition}", backup::offsets_directory(&image.instance_id));
                 self.write(directory, state.leader_epoch, &offsets, offsets.is_empty()).await?;
             }
         }
@@ -119,7 +119,7 @@ impl Backups {
         let (_memory, version) = (self.admin.pool.reserve(2 * sealed.len()).await, (epoch, Checksum::of(&sealed)));
         if self.written.get(&directory) != Some(&version) {
             self.admin.check_owner().await?;
-            if backup::is_restoring(&self.admin.client, &self.admin.image().cluster_id).await? {
+            if backup::is_restoring(&self.admin.client, &self.admin.image().instance_id).await? {
                 return Err(invalid(
                     "A restore has not finished. If it was interrupted, run `corelog remote restore` again.",
                 ));

@@ -67,7 +67,7 @@ fn parse_id(text: &str) -> Result<Uuid, ApiError> {
 /// Rejects a cluster id that would change the meaning of a name in the store.
 fn check_cluster_id(admin: &RemoteAdmin, id: &str) -> Result<(), ApiError> {
     let is_plain = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if is_plain && id != admin.image().cluster_id {
+    if is_plain && id != admin.image().instance_id {
         Ok(())
     } else {
         Err(invalid("The id is not that of another cluster."))
@@ -78,7 +78,7 @@ fn check_cluster_id(admin: &RemoteAdmin, id: &str) -> Result<(), ApiError> {
 async fn other_owners(admin: &RemoteAdmin) -> Result<Vec<(String, String)>, ApiError> {
     let (markers, image) = (admin.client.list_all(OWNERS).await?, admin.image());
     let with_id = |marker: String| Some((marker.rsplit('/').next()?.split('.').next()?.to_owned(), marker));
-    Ok(markers.into_iter().filter_map(with_id).filter(|(id, _)| *id != image.cluster_id).collect())
+    Ok(markers.into_iter().filter_map(with_id).filter(|(id, _)| *id != image.instance_id).collect())
 }
 
 async fn metadata(admin: &RemoteAdmin, cluster_id: &str) -> Result<Option<(i64, SavedMetadata)>, ApiError> {
@@ -90,7 +90,7 @@ async fn metadata(admin: &RemoteAdmin, cluster_id: &str) -> Result<Option<(i64, 
 /// cluster that has. An owner without a backup was lost early, or during its own restore. `backups` are the names of all
 /// backups.
 async fn predecessor(admin: &RemoteAdmin, backups: &[String]) -> Result<String, ApiError> {
-    let (own, owner) = (admin.image().cluster_id.clone(), other_owners(admin).await?.pop().map(|(id, _)| id));
+    let (own, owner) = (admin.image().instance_id.clone(), other_owners(admin).await?.pop().map(|(id, _)| id));
     let writer = |name: &String| match name.split('/').collect::<Vec<_>>()[..] {
         [_, id, "metadata", _] if id != own => {
             Some((owner.as_deref() == Some(id), backup::time_of(name)?, id.to_owned()))
@@ -156,7 +156,7 @@ pub(super) async fn take_over(admin: &RemoteAdmin, cluster_id: &str) -> Result<(
     // The settings may have been changed on purpose since a finished restore.
     let has_taken_over =
         owners.is_empty() && image.next_producer_id >= saved.next_producer_id.saturating_add(RESTORE_PRODUCER_ID_GAP);
-    if has_taken_over && !backup::is_restoring(&admin.client, &image.cluster_id).await? {
+    if has_taken_over && !backup::is_restoring(&admin.client, &image.instance_id).await? {
         return Ok(admin.check_owner().await?);
     }
     if !owners.is_empty() && !image.remote.pointers.is_empty() {
@@ -167,18 +167,18 @@ pub(super) async fn take_over(admin: &RemoteAdmin, cluster_id: &str) -> Result<(
     // A cluster that was lost before its first backup has already used the ids after one gap.
     let writers = backups.iter().filter_map(|name| name.split('/').nth(1));
     let clusters: BTreeSet<&str> =
-        writers.chain(owners.iter().map(|(id, _)| id.as_str())).filter(|id| *id != image.cluster_id).collect();
+        writers.chain(owners.iter().map(|(id, _)| id.as_str())).filter(|id| *id != image.instance_id).collect();
     let gap = RESTORE_PRODUCER_ID_GAP.saturating_mul(clusters.len() as i64);
     records.push(MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(gap) });
     for id in &saved.purges {
         records.push(MetadataRecord::RemotePurge { topic_id: parse_id(id)?, is_done: false });
     }
-    admin.client.put_marker(cluster_id, &backup::restore_marker(&image.cluster_id)).await?;
+    admin.client.put_marker(cluster_id, &backup::restore_marker(&image.instance_id)).await?;
     restore_records(admin, &records).await?;
     // With its marker in the store, this cluster stops the old one even if the deletions fail.
     let marker = match &image.remote.owner {
-        Some(marker) => admin.client.put_marker(&image.cluster_id, marker).await.map(|()| marker.clone())?,
-        None => admin.client.put_new_marker(&image.cluster_id).await?,
+        Some(marker) => admin.client.put_marker(&image.instance_id, marker).await.map(|()| marker.clone())?,
+        None => admin.client.put_new_marker(&image.instance_id).await?,
     };
     admin.submit(ControllerRequest::ChangeRemote(vec![RemoteChange::Claim(marker)])).await?;
     for (_, marker) in owners {
@@ -278,7 +278,7 @@ pub(super) async fn offsets(admin: &RemoteAdmin, cluster_id: &str, partition: i3
 
 /// Restores the ACLs and finishes the restore. Afterwards it does nothing, so that it cannot undo a revocation.
 pub(super) async fn acls(admin: &RemoteAdmin, cluster_id: &str) -> Result<(), ApiError> {
-    let own = admin.image().cluster_id.clone();
+    let own = admin.image().instance_id.clone();
     if !backup::is_restoring(&admin.client, &own).await? {
         return Ok(());
     }

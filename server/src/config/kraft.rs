@@ -1,0 +1,208 @@
+//! Translates the KRaft settings of a `server.properties` file into Corelog's flags.
+//!
+//! Kafka's nodes reach the controllers through the controller listener, and each other through the inter-broker listener.
+//! Corelog has one inter-node port for both. It takes the address of the controller listener. A broker has no such
+//! listener, so its port is derived from the inter-broker listener.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use engine::metadata::brokers::CLUSTER_LISTENER;
+use engine::metadata::configs::broker_configs::listener_prefix;
+use engine::metadata::configs::config_docs;
+
+use super::listeners::{bindable, protocol_of, split};
+use super::{Serve, fill};
+use crate::security::controller_listener::ControllerListener;
+use crate::security::listener::Protocol;
+use crate::security::scope::Configs;
+
+const VOTERS: &str = "controller.quorum.voters";
+const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
+
+/// The settings that take effect only through this module.
+pub(super) const SETTINGS: [&str; 9] = [
+    BOOTSTRAP_SERVERS,
+    VOTERS,
+    "controller.listener.names",
+    "inter.broker.listener.name",
+    "log.dir",
+    "log.dirs",
+    "metadata.log.dir",
+    "sasl.mechanism.controller.protocol",
+    "security.inter.broker.protocol",
+];
+
+/// The parts of a Kafka configuration that have no flag.
+#[derive(Debug, Clone, Default)]
+pub(super) struct KraftSettings {
+    /// The value of `metadata.log.dir`.
+    pub metadata_dir: Option<PathBuf>,
+    /// The name of the inter-broker listener, if the node has a `server.properties` file.
+    pub inter_broker_listener: Option<String>,
+    pub controller_listener: Option<ControllerListener>,
+    /// Whether the controller listener or the inter-broker listener uses TLS or SASL.
+    pub wants_secure_nodes: bool,
+    /// Whether the client listeners come from the setting `listeners` rather than from `--listen`.
+    pub has_kafka_listeners: bool,
+}
+
+impl Serve {
+    /// Takes the data directories from `file`, unless `--data-dir` is given.
+    pub(super) fn apply_directory_properties(&mut self, file: &mut Configs) {
+        let dirs = [file.remove("log.dirs"), file.remove("log.dir")].into_iter().flatten().find(|it| !it.is_empty());
+        if !self.data_dir.is_empty() {
+            return;
+        }
+        self.kraft.metadata_dir = file.remove("metadata.log.dir").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        self.data_dir = match dirs {
+            Some(dirs) => dirs.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(PathBuf::from).collect(),
+            None => Vec::from_iter(self.kraft.metadata_dir.clone()),
+        };
+    }
+
+    /// Takes the roles, the quorum and the listeners between nodes from `file`.
+    pub(super) fn apply_quorum_properties(&mut self, file: &mut Configs) -> Result<(), String> {
+        if file.get("zookeeper.metadata.migration.enable").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err("zookeeper.metadata.migration.enable is set, but Corelog cannot join a ZooKeeper cluster. To \
+                        form a separate cluster, remove the setting, and copy the data with MirrorMaker 2."
+                .to_owned());
+        }
+        let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();
+        let names: Vec<&str> = names.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+        let roles = file.remove("process.roles").filter(|roles| !roles.is_empty());
+        if roles.as_ref().is_some_and(|roles| roles.contains("broker")) {
+            file.entry("listeners".to_owned()).or_insert("PLAINTEXT://:9092".to_owned());
+        }
+        fill(&mut self.roles, roles);
+        let listen = take_controller_listener(file, "listeners", &names);
+        let advertise = take_controller_listener(file, "advertised.listeners", &names);
+        if self.roles.as_deref() == Some("controller") {
+            for name in ["listeners", "advertised.listeners"].into_iter().filter(|name| file.remove(*name).is_some()) {
+                tracing::warn!("the broker listeners in {name} have no effect, because this node is only a controller");
+            }
+        }
+        let listen = listen.map(|address| bindable(address.strip_prefix("0.0.0.0").unwrap_or(&address)));
+
+        let voters = file.get(VOTERS).filter(|voters| !voters.is_empty()).cloned();
+        if self.controllers.is_none() {
+            check_quorum(file, voters.as_deref(), |server| is_own(server, listen.as_deref(), advertise.as_deref()))?;
+        }
+        file.remove(VOTERS);
+        file.remove(BOOTSTRAP_SERVERS);
+        fill(&mut self.controllers, voters);
+        let inter_broker =
+            ["inter.broker.listener.name", "security.inter.broker.protocol"].map(|name| file.remove(name));
+        if self.controllers.is_none() {
+            if let Some(address) = listen {
+                tracing::warn!(
+                    "the controller listener at {address} has no effect, because this node runs alone; to let other \
+                     nodes join, set {VOTERS}"
+                );
+            }
+            return Ok(());
+        }
+        if let [first, _, ..] = names[..] {
+            tracing::warn!("only the first controller listener, {first}, has an effect");
+        }
+
+        let inter_broker = inter_broker.into_iter().flatten().find(|name| !name.is_empty());
+        let inter_broker = inter_broker.map_or("PLAINTEXT".to_owned(), |name| name.to_ascii_uppercase());
+        let protocol = |name: &str| protocol_of(name, file).unwrap_or(Protocol::Plaintext);
+        self.kraft.wants_secure_nodes =
+            names.iter().copied().chain([inter_broker.as_str()]).any(|name| protocol(name) != Protocol::Plaintext);
+        self.kraft.inter_broker_listener = Some(inter_broker);
+        if let Some((name, protocol)) = names.first().map(|name| ((*name).to_owned(), protocol(name))) {
+            inherit_tls_settings(&name, file);
+            let mechanism = protocol.has_sasl().then(|| file.remove("sasl.mechanism.controller.protocol"));
+            let mechanism = mechanism.flatten().unwrap_or_default();
+            self.kraft.controller_listener = Some(ControllerListener { name, protocol, mechanism });
+        }
+        fill(&mut self.cluster_listen, listen);
+        fill(&mut self.cluster_advertise, advertise);
+        Ok(())
+    }
+}
+
+/// Removes the listeners with one of `names` from the list in the setting `key`. Returns the address of the one with the
+/// first name.
+fn take_controller_listener(file: &mut Configs, key: &str, names: &[&str]) -> Option<String> {
+    let all = file.remove(key).unwrap_or_default();
+    let is_named = |listener: &&str| split(listener).0.is_some_and(|name| names.contains(&name.as_str()));
+    let (own, others): (Vec<&str>, Vec<&str>) = all.split(',').filter(|it| !it.trim().is_empty()).partition(is_named);
+    file.extend((!others.is_empty()).then(|| (key.to_owned(), others.join(","))));
+    own.into_iter().map(split).find(|(name, _)| name.as_deref() == names.first().copied()).map(|(_, address)| address)
+}
+
+/// Copies the TLS settings of the listener `name` to the inter-node listener, unless that has its own.
+fn inherit_tls_settings(name: &str, file: &mut Configs) {
+    let (from, to) = (listener_prefix(name), listener_prefix(CLUSTER_LISTENER));
+    if file.keys().any(|key| key.starts_with(&to)) {
+        return;
+    }
+    let inherited = file.iter().filter_map(|(key, value)| {
+        let base_name = key.strip_prefix(&from).filter(|it| it.starts_with("ssl.") && config_docs::has_effect(it))?;
+        Some((format!("{to}{base_name}"), value.clone()))
+    });
+    let inherited = Vec::from_iter(inherited);
+    file.extend(inherited);
+}
+
+/// Checks that a `server.properties` file meant for a cluster lists the controllers. `voters` is the value of
+/// `controller.quorum.voters`.
+///
+/// Corelog cannot join a cluster through other settings, such as `controller.quorum.bootstrap.servers`. Without this
+/// check, the node would form a separate cluster and accept writes.
+fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
+    const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
+                          --controllers) on every node. To run a single node, remove the setting.";
+    // Bootstrap needs every listed voter, so with several voters no node can start a cluster by itself.
+    if voters.is_some_and(|voters| voters.contains(',')) {
+        return Ok(());
+    }
+    let voter = voters.and_then(|voter| voter.split_once('@')).map(|(_, address)| address.trim());
+    let servers = file.get(BOOTSTRAP_SERVERS).into_iter().flat_map(|list| list.split(','));
+    let servers: Vec<&str> = servers.map(str::trim).filter(|server| !server.is_empty()).collect();
+    if servers.len() > 1 || servers.iter().any(|server| Some(*server) != voter && !is_own(server)) {
+        return Err(format!(
+            "{BOOTSTRAP_SERVERS}={} appears to name another node, but Corelog cannot join a cluster through this \
+             setting. {REMEDY}",
+            servers.join(",")
+        ));
+    }
+    if voters.is_some() || !servers.is_empty() {
+        return Ok(());
+    }
+    let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
+    // An empty value counts too: it is usually a template variable that was not set.
+    match file.keys().find(|name| implies_cluster(name)) {
+        Some(name) => Err(format!("The setting {name} implies a cluster, but no controllers are configured. {REMEDY}")),
+        None => Ok(()),
+    }
+}
+
+/// Returns true if the address `server` is certain to refer to this node's controller listener. `listen` and
+/// `advertise` are that listener's bound and advertised addresses.
+///
+/// A wildcard such as `0.0.0.0` matches only loopback addresses, because any other address could belong to another
+/// machine.
+fn is_own(server: &str, listen: Option<&str>, advertise: Option<&str>) -> bool {
+    let Some(listen) = listen else { return false };
+    if server.eq_ignore_ascii_case(listen) || advertise.is_some_and(|own| server.eq_ignore_ascii_case(own)) {
+        return true;
+    }
+    let resolve = |address: &str| address.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
+    let (targets, mut bound) = (resolve(server), resolve(listen));
+    // A node that advertises one loopback address is not the node at another loopback address.
+    let advertised = advertise.map(resolve).unwrap_or_default();
+    if advertised.iter().any(|own| own.ip().is_loopback()) {
+        bound.retain(|own| !own.ip().is_unspecified());
+        bound.extend(advertised);
+    }
+    let reaches_listener = |target: &SocketAddr| {
+        let is_wildcard = |own: &SocketAddr| own.ip().is_unspecified() && own.port() == target.port();
+        bound.contains(target) || (target.ip().is_loopback() && bound.iter().any(is_wildcard))
+    };
+    // One DNS name can stand for all controllers, so no address may lead to another machine.
+    targets.iter().any(reaches_listener) && targets.iter().all(|it| reaches_listener(it) || it.ip().is_loopback())
+}

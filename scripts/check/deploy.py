@@ -369,6 +369,20 @@ def check_image():
     node.stop()
     passed("a plaintext listener beyond loopback needs CORELOG_INSECURE")
 
+    kafka = {"KAFKA_NODE_ID": "1", "KAFKA_PROCESS_ROLES": "broker,controller", "CLUSTER_ID": "from-compose",
+             "KAFKA_CONTROLLER_QUORUM_VOTERS": "1@kafka:9093", "KAFKA_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
+             "KAFKA_LISTENERS": "PLAINTEXT://:9092,CONTROLLER://:9093", "KAFKA_LOG_DIRS": "/var/lib/kafka/data",
+             "KAFKA_ADVERTISED_LISTENERS": "PLAINTEXT://kafka:9092", "CORELOG_INSECURE": "true"}
+    assert run("stat", "-c", "%u:%g", WORK / "image/var/lib/kafka/data") == "10001:10001"
+    mounts = [(volume("kafka"), "/var/lib/kafka/data", "rw")]
+    node = Container("kafka", mounts=mounts, seccomp=seccomp_profile(), env=kafka).start()
+    node.wait_for_log("cluster from-compose")
+    topic = Topic("kafka:9092")
+    topic.produce()
+    topic.verify()
+    node.stop()
+    passed("the variables of Apache Kafka's image configure the node")
+
     blocked = seccomp_profile() | {"defaultErrnoRet": 1}
     blocked["syscalls"] = [rule for rule in blocked["syscalls"] if "io_uring_setup" not in rule["names"]]
     blocked["syscalls"].append({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38})

@@ -70,8 +70,8 @@ pub struct Serve {
     /// Node id, unique within the cluster [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<i32>,
-    /// Cluster id that clients see. A new cluster takes this id, and a node of a cluster with another id refuses to start
-    /// [default: the id from kafka-storage.sh format, otherwise a random one]
+    /// Cluster id that clients see. A new cluster takes this id, and a node of a cluster with another id refuses to
+    /// start [default: the id from kafka-storage.sh format, otherwise a random one]
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     cluster_id: Option<String>,
     /// Initial controller quorum, such as 1@a:9093,2@b:9093,3@c:9093. Use the same list on every node. A node that is
@@ -544,8 +544,8 @@ impl Serve {
         self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties")
     }
 
-    /// Returns the entries of the configuration file, overlaid with the container's settings and then with the flags that
-    /// are set as environment variables.
+    /// Returns the entries of the configuration file, overlaid with the container's settings and then with the flags
+    /// that are set as environment variables.
     fn entries(&self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
         let file = file.unwrap_or_default();
         let mut entries = if self.has_properties_file() { properties::parse(file)? } else { read_toml(file)? };

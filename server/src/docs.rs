@@ -15,8 +15,8 @@ Corelog has [flags](#commands-and-flags) for the process, and settings with Kafk
 Some Kafka settings are [accepted but ignored](#ignored-settings).
 
 `--config FILE` reads TOML, or Kafka's format if the name ends in `.properties`. The file can hold broker settings and
-every `serve` flag except `--config`, `--check-config`, `--kafka-image`, `--set` and `--accept-loss`, written without the
-leading dashes. A broker setting can refer to a [config provider](compatibility.md#config-providers), as in
+every `serve` flag except `--config`, `--check-config`, `--kafka-image`, `--set` and `--accept-loss`, written without
+the leading dashes. A broker setting can refer to a [config provider](compatibility.md#config-providers), as in
 `${env:NAME}`. Sizes in flags take the suffixes `KiB`, `MiB`, `GiB` and `TiB`.
 
 Every `serve` flag except `--check-config` can also be an environment variable, such as `CORELOG_DATA_DIR` for

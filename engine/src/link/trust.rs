@@ -58,8 +58,8 @@ impl Trust {
         );
     }
 
-    /// Replaces the requirement for [`NODE_NAME`] with `check`, which must not block. The certificate of a node must then
-    /// be valid for the host at which other nodes reach it, as in Kafka.
+    /// Replaces the requirement for [`NODE_NAME`] with `check`, which must not block. The certificate of a node must
+    /// then be valid for the host at which other nodes reach it, as in Kafka.
     ///
     /// # Panics
     /// Panics if a check is already registered.

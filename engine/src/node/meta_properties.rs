@@ -179,7 +179,8 @@ impl Directories {
         let newest = stored.iter().flatten().max_by_key(|stored| (stored.starts, Reverse(stored.journals)));
         let journals = newest.map_or(0, |stored| stored.journals);
         let known = stored.iter().flatten().flat_map(|stored| &stored.directories);
-        // Kafka's tool can give a new disk the id of the old one, so its files do not prove that a directory is present.
+        // Kafka's tool can give a new disk the id of the old one, so its files do not prove that a directory is
+        // present.
         let is_present = |id: &Uuid| stored.iter().flatten().any(|stored| stored.directory_id == *id);
         let missing: BTreeMap<&Uuid, &String> = known.filter(|(id, _)| !is_present(id)).collect();
         let missing = missing.into_values().cloned().collect();
@@ -273,8 +274,8 @@ impl Directories {
     }
 }
 
-/// Returns the cluster id that `config` or the files of `kafka-storage.sh format` name, if any. Changes no file, and must
-/// precede the locking of the directories, which ties them to the node id.
+/// Returns the cluster id that `config` or the files of `kafka-storage.sh format` name, if any. Changes no file, and
+/// must precede the locking of the directories, which ties them to the node id.
 ///
 /// # Errors
 /// If a file of Kafka's is invalid or belongs to another node, or if two cluster ids differ.

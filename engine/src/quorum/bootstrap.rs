@@ -65,8 +65,9 @@ pub struct Hello {
     /// The id of the current confirmation round, if any. Before creating a cluster, the node with the lowest id sends a
     /// random round id. Each other node repeats it to confirm that it has no cluster yet.
     pub round: Option<u64>,
-    /// The [chosen cluster id](super::cluster_id), which the bootstrap protocol does not read. Without `bootstrap`, it is
-    /// the id that the sender expects. With `bootstrap`, it is the id of a running cluster that rejects the receiver.
+    /// The [chosen cluster id](super::cluster_id), which the bootstrap protocol does not read. Without `bootstrap`, it
+    /// is the id that the sender expects. With `bootstrap`, it is the id of a running cluster that rejects the
+    /// receiver.
     pub cluster_id: Option<String>,
 }
 fields!(Hello {

@@ -1,10 +1,11 @@
 //! Cluster ids that the operator chooses, with `--cluster-id` or with Kafka's `meta.properties`.
 //!
-//! A chosen id is only a name for clients. Operators reuse it when they rebuild a cluster, so nothing that protects data
-//! depends on it: nodes, data directories and remote stores are tied to the random *instance id* that bootstrap creates.
+//! A chosen id is only a name for clients. Operators reuse it when they rebuild a cluster, so nothing that protects
+//! data depends on it: nodes, data directories and remote stores are tied to the random *instance id* that bootstrap
+//! creates.
 //!
-//! A node without a cluster puts the id that it expects into its [`Hello`]. A node that expects another id discards that
-//! message. To the bootstrap protocol this is message loss, so its rules are unaffected.
+//! A node without a cluster puts the id that it expects into its [`Hello`]. A node that expects another id discards
+//! that message. To the bootstrap protocol this is message loss, so its rules are unaffected.
 
 use std::collections::BTreeMap;
 

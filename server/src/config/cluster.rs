@@ -9,8 +9,8 @@ use engine::node::ClusterConfig;
 use super::{Serve, host_and_port, listeners};
 use crate::security::listener::{ListenerConfig, Protocol};
 
-/// The distance between the port of a broker's inter-broker listener and its default inter-node port. Nodes that share a
-/// machine usually have ports that are 1, 100, 1,000 or 10,000 apart, which this number avoids.
+/// The distance between the port of a broker's inter-broker listener and its default inter-node port. Nodes that share
+/// a machine usually have ports that are 1, 100, 1,000 or 10,000 apart, which this number avoids.
 const INTER_NODE_PORT_OFFSET: u16 = 1_111;
 
 impl Serve {
@@ -127,8 +127,8 @@ impl Serve {
     }
 
     /// Returns the bound and the advertised inter-node address of a broker whose `server.properties` file names none.
-    /// They have the hosts of the inter-broker listener. The port is [`INTER_NODE_PORT_OFFSET`] above that listener's, or
-    /// the next one that this node and the controllers do not use. Above the last port, the offset is subtracted.
+    /// They have the hosts of the inter-broker listener. The port is [`INTER_NODE_PORT_OFFSET`] above that listener's,
+    /// or the next one that this node and the controllers do not use. Above the last port, the offset is subtracted.
     fn derive_inter_node_address(
         &self,
         listeners: &[ListenerConfig],

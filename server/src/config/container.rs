@@ -1,7 +1,7 @@
 //! Translates the conventions of Apache Kafka's container image into the settings of a `server.properties` file.
 //!
-//! Only `--kafka-image` enables this module, and only Corelog's image sets that flag. The settings stay in memory, so the
-//! root file system can be read-only and no password is copied to a file.
+//! Only `--kafka-image` enables this module, and only Corelog's image sets that flag. The settings stay in memory, so
+//! the root file system can be read-only and no password is copied to a file.
 //!
 //! Invariant: a `KAFKA_*` variable never sets one of Corelog's flags, so none can turn on `--insecure`.
 
@@ -23,8 +23,8 @@ const DEFAULT_DATA_DIRS: [&str; 2] = ["tmp/kafka-logs", "tmp/kraft-combined-logs
 /// The settings that replace the image's own data directory.
 const DIRECTORY_SETTINGS: [&str; 3] = ["log.dirs", "log.dir", "metadata.log.dir"];
 
-/// The variables that name a file in [`SECRETS_DIR`], and the setting that each supplies. A location is the file's path,
-/// and a password is its contents.
+/// The variables that name a file in [`SECRETS_DIR`], and the setting that each supplies. A location is the file's
+/// path, and a password is its contents.
 const SECRET_VARIABLES: [(&str, &str); 5] = [
     ("KAFKA_SSL_KEYSTORE_FILENAME", "ssl.keystore.location"),
     ("KAFKA_SSL_KEYSTORE_CREDENTIALS", "ssl.keystore.password"),

@@ -1,8 +1,8 @@
 //! Translates the KRaft settings of a `server.properties` file into Corelog's flags.
 //!
-//! Kafka's nodes reach the controllers through the controller listener, and each other through the inter-broker listener.
-//! Corelog has one inter-node port for both. It takes the address of the controller listener. A broker has no such
-//! listener, so its port is derived from the inter-broker listener.
+//! Kafka's nodes reach the controllers through the controller listener, and each other through the inter-broker
+//! listener. Corelog has one inter-node port for both. It takes the address of the controller listener. A broker has no
+//! such listener, so its port is derived from the inter-broker listener.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -124,8 +124,8 @@ impl Serve {
     }
 }
 
-/// Removes the listeners with one of `names` from the list in the setting `key`. Returns the address of the one with the
-/// first name.
+/// Removes the listeners with one of `names` from the list in the setting `key`. Returns the address of the one with
+/// the first name.
 fn take_controller_listener(file: &mut Configs, key: &str, names: &[&str]) -> Option<String> {
     let all = file.remove(key).unwrap_or_default();
     let is_named = |listener: &&str| split(listener).0.is_some_and(|name| names.contains(&name.as_str()));

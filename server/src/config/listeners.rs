@@ -101,11 +101,11 @@ pub(super) fn read(
     }
 }
 
-/// Returns the host and port to advertise for a listener that binds `listen`: `flag` if given, otherwise `listen`. `name`
-/// is the flag's name, for error messages.
+/// Returns the host and port to advertise for a listener that binds `listen`: `flag` if given, otherwise `listen`.
+/// `name` is the flag's name, for error messages.
 ///
-/// As in Kafka, an empty host stands for the machine's canonical host name, and port 0 for the bound port. A listener on
-/// `[::]` also advertises that name by default.
+/// As in Kafka, an empty host stands for the machine's canonical host name, and port 0 for the bound port. A listener
+/// on `[::]` also advertises that name by default.
 ///
 /// # Errors
 /// If the result would be a wildcard address.

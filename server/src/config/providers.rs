@@ -1,7 +1,7 @@
 //! Kafka's config providers, which replace `${NAME:[PATH:]KEY}` in a value (KIP-297, KIP-421, KIP-887, KIP-993).
 //!
-//! Invariant: a reference is either resolved or an error. Kafka leaves an unresolved reference in the value, where it can
-//! become a password that anyone can guess. Error messages never contain a resolved value.
+//! Invariant: a reference is either resolved or an error. Kafka leaves an unresolved reference in the value, where it
+//! can become a password that anyone can guess. Error messages never contain a resolved value.
 
 use std::collections::BTreeMap;
 use std::path::Path;

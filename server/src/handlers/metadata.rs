@@ -231,7 +231,8 @@ async fn auto_create_topics(
     if names.is_empty() {
         return denied;
     }
-    // As in Kafka, this broker's own settings take precedence over those of the controller, which may have another file.
+    // As in Kafka, this broker's own settings take precedence over those of the controller, which may have another
+    // file.
     let own = |name: &str| broker.settings().static_configs.get(name).and_then(|text| text.trim().parse().ok());
     let (own_partitions, own_factor): (Option<i32>, Option<i32>) =
         (own("num.partitions"), own("default.replication.factor"));

@@ -18,8 +18,8 @@ use super::principal::{ANONYMOUS, MappingRules, principal_of, super_users};
 use super::scope::{Configs, Scope};
 use super::tls::CertificateInfo;
 
-/// The cost of deriving a key from a password. It slows offline guessing, and takes some tens of milliseconds. All nodes
-/// must use the same number.
+/// The cost of deriving a key from a password. It slows offline guessing, and takes some tens of milliseconds. All
+/// nodes must use the same number.
 const PASSWORD_ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).expect("the number is not zero");
 
 /// The first listener in `controller.listener.names`.
@@ -65,8 +65,8 @@ impl ControllerListener {
         Ok(())
     }
 
-    /// Derives a cluster secret from the `username` and `password` with which this node would log in to the controllers.
-    /// Returns `None` if the mechanism has no such options. Does blocking file I/O.
+    /// Derives a cluster secret from the `username` and `password` with which this node would log in to the
+    /// controllers. Returns `None` if the mechanism has no such options. Does blocking file I/O.
     ///
     /// # Errors
     /// If the JAAS configuration is invalid.

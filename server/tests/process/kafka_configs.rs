@@ -194,8 +194,8 @@ impl Nodes {
         self.client(id).request(&request, 12, |response| response.cluster_id.as_deref().unwrap().to_owned()).unwrap()
     }
 
-    /// Creates a topic through auto-creation on broker `id`, and waits until all its replicas have acknowledged a record.
-    /// Returns the ISR, sorted.
+    /// Creates a topic through auto-creation on broker `id`, and waits until all its replicas have acknowledged a
+    /// record. Returns the ISR, sorted.
     fn replicate(&self, id: u8) -> Vec<i32> {
         let topic = MetadataRequestTopic { name: Some(TOPIC.into()), ..Default::default() };
         let request =

@@ -1,7 +1,8 @@
 //! Replica placement for new partitions.
 //!
-//! Automatic placement is round-robin from a random start, so that leaders and replicas spread evenly. It puts each
-//! partition's replicas in as many racks as possible and ignores broker load. Manual assignments are only validated.
+//! Automatic placement puts each partition's replicas in as many racks as possible. Within that rule, it spreads the
+//! topic's leaders and replicas evenly over the brokers, counting the partitions that the topic already has. It ignores
+//! other topics, and starts at a random broker instead. Manual assignments are only validated.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,7 @@ use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::coordinator::CoordinatorKind;
+use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ApiError, ErrorCode};
 
@@ -43,13 +45,14 @@ pub(super) fn place_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Re
     // Place at most one partition beyond the limit. That is enough for the caller to reject the request.
     let partitions =
         usize::try_from(partitions).expect("the partition count is positive").min(MAX_PARTITIONS_PER_REQUEST + 1);
-    place(context, partitions, usize::try_from(replication_factor).expect("the replication factor is positive"))
+    place(context, &[], partitions, usize::try_from(replication_factor).expect("the replication factor is positive"))
 }
 
-/// Assigns replicas to `partitions` new partitions. Fenced brokers are used only if there are too few others, and never
-/// as leaders.
+/// Assigns replicas to `partitions` new partitions of a topic that has the partitions `existing`. Fenced brokers are used
+/// only if there are too few others, and never as leaders.
 pub(super) fn place(
     context: &mut Context<'_>,
+    existing: &[PartitionState],
     partitions: usize,
     replication_factor: usize,
 ) -> Result<Vec<Vec<i32>>, ApiError> {
@@ -61,13 +64,19 @@ pub(super) fn place(
         return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
     }
     let start = (context.random)() as usize % context.brokers.len();
-    let unfenced = interleave_racks(context.image, &unfenced);
-    let replicas = |position| {
-        let mut replicas = stripe(context.image, &unfenced, position, replication_factor);
-        replicas.extend(rotated(&fenced, position).take(replication_factor - replicas.len()));
+    let brokers: Vec<i32> = rotated(&interleave_racks(context.image, &unfenced), start).collect();
+    let racks: Vec<_> = brokers.iter().map(|id| &context.image.brokers[id].rack).collect();
+    let mut placer = Placer::new(&racks);
+    let positions: BTreeMap<i32, usize> = brokers.iter().copied().zip(0..).collect();
+    for state in existing {
+        placer.add_existing(state.replicas.iter().map(|id| positions.get(id).copied()));
+    }
+    let with_ids = |(placed, index): (Vec<usize>, usize)| {
+        let mut replicas: Vec<i32> = placed.into_iter().map(|position| brokers[position]).collect();
+        replicas.extend(rotated(&fenced, index).take(replication_factor - replicas.len()));
         replicas
     };
-    Ok((start..start + partitions).map(replicas).collect())
+    Ok(placer.place(partitions, replication_factor.min(brokers.len())).into_iter().zip(start..).map(with_ids).collect())
 }
 
 /// Orders brokers so that racks alternate: the first broker of each rack, then the second of each, and so on.
@@ -82,22 +91,102 @@ fn interleave_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
     keys.into_iter().map(|(.., id)| id).collect()
 }
 
-/// Picks up to `count` of `brokers` as the replicas of one new partition, leader first.
+/// Places the new partitions of one topic. A broker is identified by its position in a list in which racks alternate.
 ///
-/// `position` is the partition's index in a round-robin over `brokers`, and selects the leader. Partitions with the
-/// same leader get different followers in turn, so that a failed broker's load spreads over all others.
-fn stripe(image: &MetadataImage, brokers: &[i32], position: usize, count: usize) -> Vec<i32> {
-    let mut others: Vec<i32> = rotated(brokers, position).collect();
-    let mut replicas = vec![others.remove(0)];
-    let shift = (position / brokers.len()).checked_rem(others.len()).unwrap_or(0);
-    others.rotate_left(shift);
-    while replicas.len() < count && !others.is_empty() {
-        let rack = |id: &i32| &image.brokers[id].rack;
-        let in_its_rack = |at: &usize| replicas.iter().filter(|replica| rack(replica) == rack(&others[*at])).count();
-        let next = (0..others.len()).min_by_key(in_its_rack).expect("replica placement ran out of candidate brokers");
-        replicas.push(others.remove(next));
+/// Placement has three steps. First, each partition gets the leader that leads the fewest partitions. Then it gets its
+/// followers one by one, each from a rack with the fewest replicas of that partition, and among those brokers the one
+/// with the fewest replicas of the topic. That greedy choice can leave a broker short, because the broker already has a
+/// replica of the last partitions. So finally, followers move to brokers with at least two replicas fewer, as long as
+/// that keeps the spread over racks.
+///
+/// Ties go to the next broker after the leader. That order is shifted for each further partition of the same leader, so
+/// that different brokers take over its partitions when it fails.
+struct Placer {
+    /// For each broker, a number that identifies its rack.
+    racks: Vec<usize>,
+    /// For each broker, the number of the topic's partitions that prefer it as leader.
+    leaders: Vec<usize>,
+    /// For each broker, the number of the topic's replicas on it.
+    replicas: Vec<usize>,
+}
+
+impl Placer {
+    /// Creates a placer for brokers in the given `racks`. There must be at least one broker.
+    fn new<R: Ord>(racks: &[R]) -> Placer {
+        let numbers: BTreeMap<&R, usize> = racks.iter().zip(0..).collect();
+        let racks: Vec<usize> = racks.iter().map(|rack| numbers[rack]).collect();
+        Placer { leaders: vec![0; racks.len()], replicas: vec![0; racks.len()], racks }
     }
-    replicas
+
+    /// Counts the replicas of an existing partition, leader first. `None` is a broker that gets no new replicas.
+    fn add_existing(&mut self, replicas: impl Iterator<Item = Option<usize>>) {
+        for (index, broker) in replicas.enumerate().filter_map(|(index, broker)| Some((index, broker?))) {
+            self.leaders[broker] += usize::from(index == 0);
+            self.replicas[broker] += 1;
+        }
+    }
+
+    /// Returns the replicas of each new partition, leader first. `factor` must not exceed the number of brokers.
+    fn place(&mut self, partitions: usize, factor: usize) -> Vec<Vec<usize>> {
+        let mut placed: Vec<(Vec<usize>, usize)> = (0..partitions).map(|_| self.choose_leader()).collect();
+        for (replicas, shift) in &mut placed {
+            while replicas.len() < factor {
+                let follower = self.best_follower(replicas, *shift);
+                self.replicas[follower] += 1;
+                replicas.push(follower);
+            }
+        }
+        // Each move reduces the sum of the squared replica counts, so the loop ends.
+        while placed.iter_mut().map(|(replicas, shift)| self.rebalance(replicas, *shift)).sum::<usize>() > 0 {}
+        for (replicas, shift) in &mut placed {
+            let leader = replicas[0];
+            replicas[1..].sort_by_key(|follower| self.distance(leader, *follower, *shift));
+        }
+        placed.into_iter().map(|(replicas, _)| replicas).collect()
+    }
+
+    /// Returns a replica list with only a leader, and the number of partitions that this leader had before.
+    fn choose_leader(&mut self) -> (Vec<usize>, usize) {
+        let leader = (0..self.racks.len()).min_by_key(|broker| self.leaders[*broker]).expect("there is a broker");
+        self.leaders[leader] += 1;
+        self.replicas[leader] += 1;
+        (vec![leader], self.leaders[leader] - 1)
+    }
+
+    /// Returns the best broker to add to `replicas`, which must have a leader and not contain every broker.
+    fn best_follower(&self, replicas: &[usize], shift: usize) -> usize {
+        let candidates = (0..self.racks.len()).filter(|broker| !replicas.contains(broker));
+        let rank = |broker: &usize| {
+            (self.count_in_rack(replicas, *broker), self.replicas[*broker], self.distance(replicas[0], *broker, shift))
+        };
+        candidates.min_by_key(rank).expect("the replication factor is at most the number of brokers")
+    }
+
+    /// Moves each follower in `replicas` for which there is a better broker. Returns the number of moves.
+    fn rebalance(&mut self, replicas: &mut Vec<usize>, shift: usize) -> usize {
+        let mut moves = 0;
+        for _ in 1..replicas.len() {
+            let current = replicas.remove(1);
+            self.replicas[current] -= 1;
+            let best = self.best_follower(replicas, shift);
+            let follower = if self.replicas[best] < self.replicas[current] { best } else { current };
+            moves += usize::from(follower != current);
+            self.replicas[follower] += 1;
+            replicas.push(follower);
+        }
+        moves
+    }
+
+    fn count_in_rack(&self, replicas: &[usize], broker: usize) -> usize {
+        replicas.iter().filter(|replica| self.racks[**replica] == self.racks[broker]).count()
+    }
+
+    /// Returns the rank of `follower` among the brokers other than `leader`, starting `shift` brokers after the leader.
+    fn distance(&self, leader: usize, follower: usize, shift: usize) -> usize {
+        let others = self.racks.len() - 1;
+        let after_leader = (follower + others - leader) % self.racks.len();
+        (after_leader + others - shift % others) % others
+    }
 }
 
 /// Iterates over all `brokers`, starting at index `first` and wrapping around.

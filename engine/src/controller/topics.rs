@@ -340,7 +340,7 @@ fn grow(
             }
             assignments.clone()
         }
-        None => placement::place(context, additional, replication_factor)?,
+        None => placement::place(context, &topic.partitions, additional, replication_factor)?,
     };
     if !validate_only {
         push_partitions(context, id, topic.partitions.len(), replicas);

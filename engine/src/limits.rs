@@ -363,6 +363,9 @@ pub(crate) const PRODUCER_EXPIRY_BATCH: usize = 4_096;
 /// - the sequence number of a rejected batch, which the producer must resend before any later batch.
 pub(crate) const PRODUCER_ADMISSION_BYTES: usize = 200;
 
+/// Idle time after which a fetch session may be evicted by any new session, as in Kafka.
+pub(crate) const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
+
 /// Measured memory per partition of a fetch session in bytes, excluding the topic name.
 pub(crate) const FETCH_SESSION_PARTITION_BYTES: usize = 256;
 

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::fetching::FetchSessions;
 use engine::io::Io;
 use engine::io::local::Notify;
 use engine::limits::{
@@ -84,8 +83,6 @@ pub struct Broker {
     pub core: Core,
     /// The node's startup configuration.
     pub config: Arc<BrokerConfig>,
-    /// The fetch sessions of this core's connections.
-    pub fetch_sessions: RefCell<FetchSessions>,
     /// The sessions of the share consumers (KIP-932) that are connected to this core.
     pub share_sessions: RefCell<ShareSessions>,
     /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
@@ -136,8 +133,6 @@ pub struct FixedLimits {
     pub auto_create_topics: bool,
     /// Maximum number of partitions in a DescribeTopicPartitions response (`max.request.partition.size.limit`).
     pub described_partitions: usize,
-    /// Maximum number of fetch sessions on the node (`max.incremental.fetch.session.cache.slots`).
-    pub fetch_sessions: usize,
     /// Maximum number of share sessions on the node (`group.share.max.share.sessions`).
     pub share_sessions: usize,
     /// Whether the `consumer` group protocol is enabled (`group.coordinator.rebalance.protocols`).
@@ -156,7 +151,6 @@ impl FixedLimits {
             idle_timeout: Duration::from_millis(idle_ms),
             auto_create_topics: values.boolean("auto.create.topics.enable"),
             described_partitions: size("max.request.partition.size.limit"),
-            fetch_sessions: size("max.incremental.fetch.session.cache.slots"),
             share_sessions: size("group.share.max.share.sessions"),
             consumer_groups: values
                 .list("group.coordinator.rebalance.protocols")
@@ -174,7 +168,6 @@ impl Broker {
         let budget = config.shared.quota_usage.clone();
         let quotas = Rc::new(QuotaManager::new(core.clone(), budget, &values, config.node.memory_bytes));
         let authorizer = Authorizer::new(&values).map(Arc::new);
-        let slots = fixed.fetch_sessions.div_ceil(config.node.serving_cores());
         let budget = core.memory_budget().clone();
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         Rc::new(Broker {
@@ -184,7 +177,6 @@ impl Broker {
             remote_admin: RemoteAdmin::new(&core),
             core,
             config,
-            fetch_sessions: RefCell::new(FetchSessions::new(slots, limits::FETCH_SESSION_EVICTION, budget.clone())),
             share_sessions: RefCell::new(ShareSessions::new(share_slots, budget)),
             producer_ids: RefCell::new(0..0),
             limits: fixed,

@@ -196,7 +196,7 @@ async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -
     let for_request =
         if context.size() > limits::SMALL_REQUEST { context.size() * limits::FETCH_RESPONSE_FACTOR } else { 0 };
     let bytes = match context.api_key {
-        ApiKey::Fetch => for_request + handlers::fetch::session_bytes(broker, context),
+        ApiKey::Fetch => for_request + handlers::fetch::session_bytes(broker, context).await,
         ApiKey::ShareFetch => for_request + handlers::share_fetch::session_bytes(broker, context),
         _ => 0,
     };

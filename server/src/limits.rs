@@ -175,9 +175,6 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Number of producer ids that a core allocates from the controller at a time, as in Kafka.
 pub const PRODUCER_ID_BLOCK: i32 = 1000;
 
-/// Idle time after which a fetch session may be evicted by any new session, as in Kafka.
-pub const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
-
 /// Maximum throttle time for a quota violation. Equal to the default `connections.max.idle.ms`, beyond which a client
 /// counts as idle anyway.
 pub const MAX_THROTTLE: Duration = Duration::from_secs(600);

@@ -12,10 +12,11 @@
 //! returned records moves to the end, so that none starves under a byte limit.
 //!
 //! Sessions are only an optimization: a client that loses one sends a full request. This module does not read partition
-//! state; it remembers the offsets last sent to each client.
+//! state; it remembers the offsets last sent to each client. [`crate::node::fetch_sessions`] finds the core that holds a
+//! session.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::io::Instant;
@@ -34,7 +35,7 @@ pub const LAST_EPOCH: i32 = -1;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicKey {
     /// The topic name.
-    Name(Rc<str>),
+    Name(Arc<str>),
     /// The topic id.
     Id(Uuid),
 }
@@ -78,9 +79,6 @@ pub struct FetchParams {
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchSessionRequest {
-    /// The client's principal. Only the principal that created a fetch session may use it, because others could learn
-    /// topic names from it.
-    pub principal: Rc<str>,
     /// The session id, or `NO_SESSION`.
     pub session_id: i32,
     /// The session epoch of the request.
@@ -94,6 +92,13 @@ pub struct FetchSessionRequest {
     pub forgotten: Vec<PartitionKey>,
 }
 
+impl FetchSessionRequest {
+    /// Returns true if the request lists all its partitions. Such a request closes the session that it names.
+    pub(crate) fn is_full(&self) -> bool {
+        self.epoch == FIRST_EPOCH || self.epoch == LAST_EPOCH
+    }
+}
+
 /// A Fetch request in progress, with the full list of partitions to read. For an incremental request, that list comes
 /// from its fetch session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,10 +108,20 @@ pub struct Fetch {
     kind: Kind,
 }
 
+impl Fetch {
+    /// Returns the id of the session that an incremental request uses, or `NO_SESSION` for a full request.
+    pub(crate) fn session_id(&self) -> i32 {
+        match self.kind {
+            Kind::Incremental { session_id } => session_id,
+            Kind::Sessionless | Kind::Full { .. } => NO_SESSION,
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Kind {
     Sessionless,
-    Full { principal: Rc<str>, by_id: bool },
+    Full { by_id: bool },
     Incremental { session_id: i32 },
 }
 
@@ -135,8 +150,30 @@ pub struct FetchSessionResponse {
     pub included: Vec<bool>,
 }
 
+/// An operation on a session that another core's [`FetchSessions`] holds. Each variant calls the method of its name.
+#[derive(Debug)]
+pub enum SessionCall {
+    /// Asks for the memory of the session with this id.
+    BytesOf(i32),
+    /// Applies the request of this principal.
+    Begin(String, FetchSessionRequest),
+    /// Completes an incremental request of this principal with its results.
+    Finish(String, Fetch, Vec<FetchResultSummary>),
+}
+
+/// The result of the [`SessionCall`] of the same name.
+#[derive(Debug)]
+pub enum SessionReply {
+    /// The session's memory in bytes.
+    BytesOf(usize),
+    /// The partitions to read, or the error of the response.
+    Begin(Result<Fetch, ErrorCode>),
+    /// The partitions to include in the response.
+    Finish(FetchSessionResponse),
+}
+
 /// One core's cache of fetch sessions, limited in count and memory.
-pub struct FetchSessions {
+pub(crate) struct FetchSessions {
     slots: usize,
     memory: MemoryBudget,
     /// How long a fetch session is protected from eviction. When the cache is full, a new session may evict an existing
@@ -150,7 +187,8 @@ pub struct FetchSessions {
 struct Session {
     /// The memory reserved for the session's partitions.
     reservation: Reservation,
-    principal: Rc<str>,
+    /// The only principal that may use or close the session. Others could learn topic names from it.
+    principal: Box<str>,
     by_id: bool,
     next_epoch: i32,
     created: Instant,
@@ -171,7 +209,7 @@ struct CachedPartition {
 impl FetchSessions {
     /// Creates a cache of up to `slots` fetch sessions (`max.incremental.fetch.session.cache.slots`). The sessions must
     /// also fit in `memory`, the core's memory budget. `eviction` is how long a session is protected from eviction.
-    pub fn new(slots: usize, eviction: Duration, memory: MemoryBudget) -> FetchSessions {
+    pub(crate) fn new(slots: usize, eviction: Duration, memory: MemoryBudget) -> FetchSessions {
         FetchSessions { slots, memory, eviction, sessions: BTreeMap::new() }
     }
 
@@ -185,8 +223,20 @@ impl FetchSessions {
     ///
     /// The value is also an upper bound on the bytes needed to list the session's partitions in a Fetch response, not
     /// counting records.
-    pub fn bytes_of(&self, id: i32) -> usize {
+    pub(crate) fn bytes_of(&self, id: i32) -> usize {
         self.sessions.get(&id).map_or(0, |session| session.reservation.bytes())
+    }
+
+    /// Serves a call from another core.
+    pub(crate) fn serve(&mut self, now: Instant, call: SessionCall) -> SessionReply {
+        match call {
+            SessionCall::BytesOf(id) => SessionReply::BytesOf(self.bytes_of(id)),
+            SessionCall::Begin(principal, request) => SessionReply::Begin(self.begin(now, &principal, request)),
+            SessionCall::Finish(principal, fetch, results) => {
+                let new_id = || unreachable!("a full request opens its session on the core of its connection");
+                SessionReply::Finish(self.finish(now, &principal, &fetch, &results, new_id))
+            }
+        }
     }
 
     /// Applies a Fetch request to its session and returns the partitions to read.
@@ -194,19 +244,20 @@ impl FetchSessions {
     /// # Errors
     /// Returns the top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
     /// FETCH_SESSION_TOPIC_ID_ERROR.
-    pub fn begin(&mut self, now: Instant, request: FetchSessionRequest) -> Result<Fetch, ErrorCode> {
+    pub(crate) fn begin(
+        &mut self,
+        now: Instant,
+        principal: &str,
+        request: FetchSessionRequest,
+    ) -> Result<Fetch, ErrorCode> {
         let id = request.session_id;
-        let own = self.sessions.get_mut(&id).filter(|session| session.principal == request.principal);
-        if request.epoch == FIRST_EPOCH || request.epoch == LAST_EPOCH {
+        let own = self.sessions.get_mut(&id).filter(|session| *session.principal == *principal);
+        if request.is_full() {
             if own.is_some() {
                 self.sessions.remove(&id);
             }
             let full = request.epoch == FIRST_EPOCH;
-            let kind = if full {
-                Kind::Full { principal: request.principal, by_id: request.by_id }
-            } else {
-                Kind::Sessionless
-            };
+            let kind = if full { Kind::Full { by_id: request.by_id } } else { Kind::Sessionless };
             return Ok(Fetch { requested: request.requested, kind });
         }
         let session = own.ok_or(ErrorCode::FetchSessionIdNotFound)?;
@@ -238,9 +289,10 @@ impl FetchSessions {
     ///
     /// # Panics
     /// If `results` does not have one entry per partition.
-    pub fn finish(
+    pub(crate) fn finish(
         &mut self,
         now: Instant,
+        principal: &str,
         fetch: &Fetch,
         results: &[FetchResultSummary],
         random: impl FnMut() -> u64,
@@ -248,7 +300,7 @@ impl FetchSessions {
         assert_eq!(fetch.requested.len(), results.len(), "a fetch has one result per partition");
         match fetch.kind {
             Kind::Sessionless => FetchSessionResponse { session_id: NO_SESSION, included: vec![true; results.len()] },
-            Kind::Full { ref principal, by_id } => {
+            Kind::Full { by_id } => {
                 let session_id = self.open(now, principal, by_id, fetch, results, random);
                 FetchSessionResponse { session_id, included: vec![true; results.len()] }
             }
@@ -265,7 +317,7 @@ impl FetchSessions {
     fn open(
         &mut self,
         now: Instant,
-        principal: &Rc<str>,
+        principal: &str,
         by_id: bool,
         fetch: &Fetch,
         results: &[FetchResultSummary],
@@ -276,7 +328,7 @@ impl FetchSessions {
         }
         let bytes = fetch.requested.iter().map(|(key, _)| key.bytes()).sum();
         let Some(reservation) = self.reserve(now, bytes) else { return NO_SESSION };
-        let mut session = Session::new(now, principal.clone(), by_id, reservation);
+        let mut session = Session::new(now, principal.into(), by_id, reservation);
         for ((key, requested), results) in fetch.requested.iter().zip(results) {
             session.add(key.clone(), CachedPartition::from_result(*requested, results));
         }
@@ -332,7 +384,7 @@ impl FetchSessions {
 }
 
 impl Session {
-    fn new(now: Instant, principal: Rc<str>, by_id: bool, reservation: Reservation) -> Session {
+    fn new(now: Instant, principal: Box<str>, by_id: bool, reservation: Reservation) -> Session {
         let (by_position, positions) = (BTreeMap::new(), BTreeMap::new());
         Session {
             reservation,

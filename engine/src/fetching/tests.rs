@@ -9,6 +9,7 @@ use crate::limits::MIN_MEMORY_PER_CORE;
 
 struct Client {
     sessions: FetchSessions,
+    principal: &'static str,
     by_id: bool,
     drawn: u64,
 }
@@ -16,7 +17,12 @@ struct Client {
 impl Client {
     fn new(slots: usize) -> Client {
         let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
-        Client { sessions: FetchSessions::new(slots, Duration::from_secs(120), memory), by_id: true, drawn: 0 }
+        Client {
+            sessions: FetchSessions::new(slots, Duration::from_secs(120), memory),
+            principal: "User:a",
+            by_id: true,
+            drawn: 0,
+        }
     }
 
     fn key(&self, partition: &str) -> PartitionKey {
@@ -32,14 +38,8 @@ impl Client {
         let now = Instant(words[1].parse::<u64>().expect("the time is a number") * 1_000_000_000);
         let (session_id, epoch) =
             (words[3].parse().expect("the session id is a number"), words[4].parse().expect("the epoch is a number"));
-        let mut session_request = FetchSessionRequest {
-            principal: "User:a".into(),
-            session_id,
-            epoch,
-            by_id: self.by_id,
-            requested: vec![],
-            forgotten: vec![],
-        };
+        let mut session_request =
+            FetchSessionRequest { session_id, epoch, by_id: self.by_id, requested: vec![], forgotten: vec![] };
         for word in &words[5..] {
             if let Some(added) = word.strip_prefix('+') {
                 let (partition, offset) = added.split_once('@').expect("an added partition has an offset");
@@ -50,7 +50,7 @@ impl Client {
                 session_request.forgotten.push(self.key(&word[1..]));
             }
         }
-        let fetch = match self.sessions.begin(now, session_request) {
+        let fetch = match self.sessions.begin(now, self.principal, session_request) {
             Ok(fetch) => fetch,
             Err(error) => return format!("{error:?}"),
         };
@@ -61,7 +61,7 @@ impl Client {
             *drawn += 1;
             *drawn
         };
-        let response = self.sessions.finish(now, &fetch, &summary, random);
+        let response = self.sessions.finish(now, self.principal, &fetch, &summary, random);
         let sent = fetch.requested.iter().zip(&response.included).filter(|(_, included)| **included);
         let sent: Vec<String> = sent.map(|((key, wanted), _)| format!("{}@{}", key.partition, wanted.offset)).collect();
         format!("{}: {}", response.session_id, sent.join(" "))
@@ -138,6 +138,16 @@ fn invalid_epoch_or_id_leaves_session_intact() {
 }
 
 #[test]
+fn other_principal_can_neither_use_nor_close_a_session() {
+    let mut client = Client::new(10);
+    client.play(&[("at 0 fetch 0 0 +0@0", "1: 0@0")]);
+    client.principal = "User:b";
+    client.play(&[("at 0 fetch 1 1", "FetchSessionIdNotFound"), ("at 0 fetch 1 -1", "0: ")]);
+    client.principal = "User:a";
+    client.play(&[("at 0 fetch 1 1", "1: ")]);
+}
+
+#[test]
 fn session_closes_on_final_epoch_empty_set_or_full_request() {
     let mut client = Client::new(10);
     client.play(&[
@@ -201,20 +211,19 @@ fn memory_limit_evicts_idle_sessions() {
     let mut drawn = 0;
     let mut open = |sessions: &mut FetchSessions, now, partitions| {
         let session_request = FetchSessionRequest {
-            principal: "User:a".into(),
             session_id: 0,
             epoch: 0,
             by_id: true,
             requested: wanted(0..partitions),
             forgotten: vec![],
         };
-        let fetch = sessions.begin(now, session_request).expect("a full request always succeeds");
+        let fetch = sessions.begin(now, "User:a", session_request).expect("a full request always succeeds");
         let summary = vec![summary; partitions];
         let draw = || {
             drawn += 1;
             drawn
         };
-        sessions.finish(now, &fetch, &summary, draw).session_id
+        sessions.finish(now, "User:a", &fetch, &summary, draw).session_id
     };
     assert_eq!(open(&mut sessions, at(0), capacity + 1), NO_SESSION, "a session larger than the budget is not created");
     let first = open(&mut sessions, at(0), capacity / 2);
@@ -227,14 +236,8 @@ fn memory_limit_evicts_idle_sessions() {
         sessions
             .begin(
                 at(61),
-                FetchSessionRequest {
-                    principal: "User:a".into(),
-                    session_id: first,
-                    epoch,
-                    by_id: true,
-                    requested: wanted,
-                    forgotten: vec![],
-                },
+                "User:a",
+                FetchSessionRequest { session_id: first, epoch, by_id: true, requested: wanted, forgotten: vec![] },
             )
             .err()
     };
@@ -242,15 +245,9 @@ fn memory_limit_evicts_idle_sessions() {
     assert_eq!(grow(2, capacity..capacity + capacity / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
     assert!(memory.used(Class::FetchSessions) <= capacity / 4 * FETCH_SESSION_PARTITION_BYTES);
     assert_ne!(open(&mut sessions, at(181), capacity), NO_SESSION, "the idle second session is evicted");
-    let evicted = FetchSessionRequest {
-        principal: "User:a".into(),
-        session_id: second,
-        epoch: 1,
-        by_id: true,
-        requested: vec![],
-        forgotten: vec![],
-    };
-    assert_eq!(sessions.begin(at(182), evicted).err(), Some(ErrorCode::FetchSessionIdNotFound));
+    let evicted =
+        FetchSessionRequest { session_id: second, epoch: 1, by_id: true, requested: vec![], forgotten: vec![] };
+    assert_eq!(sessions.begin(at(182), "User:a", evicted).err(), Some(ErrorCode::FetchSessionIdNotFound));
     drop(sessions);
     assert_eq!(memory.used(Class::FetchSessions), 0);
 }

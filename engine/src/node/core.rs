@@ -324,7 +324,7 @@ impl Core {
         }
     }
 
-    fn shard(&self) -> Rc<Shard> {
+    pub(super) fn shard(&self) -> Rc<Shard> {
         self.0.shard.borrow().clone().expect("this core must have a shard")
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod core;
 mod data_dir;
 mod disk_generation;
 mod events;
+pub mod fetch_sessions;
 mod health;
 mod identity;
 pub(crate) mod journal_dir;

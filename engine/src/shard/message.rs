@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 
 use super::tiering::{AdoptionEffect, TierStatus};
 use crate::coordinator;
+use crate::fetching::{SessionCall, SessionReply};
 use crate::io::Instant;
 pub use crate::log::PartitionId;
 pub use crate::log::producers::state::ActiveProducer;
@@ -78,6 +79,8 @@ pub enum Request {
     ShareRelease(String, Option<u64>, SharePartitionIds),
     /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
     ShareInvalidate(SharePartitionIds),
+    /// Uses one of the shard's fetch sessions for a connection of another core.
+    FetchSession(Box<SessionCall>),
     /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
     /// Describes the tiered partitions that the shard leads.
@@ -125,6 +128,7 @@ impl Request {
             }
             Request::AdoptionEffect(id, _) => is_own(*id),
             Request::RemoteStatus
+            | Request::FetchSession(_)
             | Request::LogSizes
             | Request::Disk(_)
             | Request::Apply(..)
@@ -170,6 +174,8 @@ pub enum Reply {
     ShareAcknowledge(Vec<Result<(), ShareRejection>>),
     /// The share partitions were dropped and will be reloaded on next use.
     ShareInvalidate,
+    /// The result of the call.
+    FetchSession(SessionReply),
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
     /// One element per partition.

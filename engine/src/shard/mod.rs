@@ -36,10 +36,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use crate::fetching::FetchSessions;
 use crate::io::local::{self, Notify};
 use crate::io::store::ObjectStore;
 use crate::io::{Class, Io, YieldBudget};
-use crate::limits::{MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
+use crate::limits::{FETCH_SESSION_EVICTION, MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
 use crate::log::PartitionId;
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::journal::{DiskFailure, Journal};
@@ -111,6 +112,8 @@ pub(crate) struct Shard {
     apply_queue: ApplyQueue,
     /// Memory reserved for the fixed overhead of each partition.
     partition_memory: RefCell<Reservation>,
+    /// The fetch sessions that this core's connections have created.
+    pub(crate) fetch_sessions: RefCell<FetchSessions>,
 
     // Services. Startup recovery calls the ones that are visible outside this module.
     pub(crate) health: Rc<DiskHealth>,
@@ -277,7 +280,12 @@ impl Shard {
         let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));
         let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
         let stats = ProduceStats::new(&context);
+        let slots =
+            context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
+        let slots = (slots as usize).div_ceil(context.shards);
+        let fetch_sessions = FetchSessions::new(slots, FETCH_SESSION_EVICTION, context.memory_budget.clone());
         Shard {
+            fetch_sessions: RefCell::new(fetch_sessions),
             published: start.published,
             found_dirs: RefCell::new(start.found_dirs),
             cluster: start.cluster,
@@ -488,6 +496,10 @@ impl Shard {
             }
             Request::AdoptionEffect(id, next) => {
                 reply.send(Reply::AdoptionEffect(self.remote.adoption_effect(id, &next)))
+            }
+            Request::FetchSession(call) => {
+                let result = self.fetch_sessions.borrow_mut().serve(io.now(), *call);
+                reply.send(Reply::FetchSession(result));
             }
             Request::LogSizes => {
                 let shard = self.clone();

@@ -1,12 +1,10 @@
 //! The Fetch handler.
 //!
-//! The fetch session ([`FetchSessions`]) determines the partitions, and each shard reads those it owns. If the result
+//! The fetch session ([`fetch_sessions`]) determines the partitions, and each shard reads those it owns. If the result
 //! is smaller than `min_bytes`, the handler waits for the shards to report new records and reads again.
 //!
 //! Invariant: a response contains only whole batches, lists partitions in request order, and stays within the client's
 //! byte limit. The first batch of the response is returned even if it exceeds the limit (KIP-74).
-//!
-//! [`FetchSessions`]: engine::fetching::FetchSessions
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -23,7 +21,7 @@ use engine::fetching::{
 use engine::io::local::Receiver;
 use engine::io::{Instant, YieldBudget};
 use engine::metadata::image::MetadataImage;
-use engine::node::LongPoll;
+use engine::node::{LongPoll, fetch_sessions};
 use engine::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
@@ -59,7 +57,8 @@ const LEADER_HINT_VERSION: i16 = 16;
 pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: FetchRequest<'_> = context.decode()?;
     let now = broker.io().now();
-    let opened = broker.fetch_sessions.borrow_mut().begin(now, session_request(&request, context));
+    let principal = context.client.principal().clone();
+    let opened = fetch_sessions::begin(&broker.core, &principal, session_request(&request, context)).await;
     let fetch = match opened {
         Ok(fetch) => fetch,
         Err(error) => return context.respond(&FetchResponse { error_code: error.code(), ..Default::default() }),
@@ -91,7 +90,7 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
     let summaries: Vec<FetchResultSummary> = in_flight.parts.iter().map(PartitionFetch::summary).collect();
     let session_result =
-        broker.fetch_sessions.borrow_mut().finish(broker.io().now(), &fetch, &summaries, || session_id(broker));
+        fetch_sessions::finish(&broker.core, &principal, &fetch, summaries).await.ok_or(ConnectionError::Stopping)?;
     let mut leaders = LeaderHints::new(broker, context);
     let responses = in_flight.responses(&fetch, &session_result.included, context.version, &mut leaders);
     let response = FetchResponse {
@@ -106,11 +105,12 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
 /// Returns the bytes of memory used by the request's fetch session, or 0 if it has none. Reads the session id without
 /// decoding the whole Fetch request.
-pub fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
+pub async fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
     // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
     let before = if context.version < TAGGED_REPLICA_ID_VERSION { 17 } else { 13 };
     let id = context.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| context.version >= SESSIONS_VERSION);
-    id.map_or(0, |id| broker.fetch_sessions.borrow().bytes_of(i32::from_be_bytes(*id)))
+    let Some(id) = id else { return 0 };
+    fetch_sessions::bytes_of(&broker.core, i32::from_be_bytes(*id)).await
 }
 
 /// Charges `bytes` to the client's fetch quota. Returns the throttle time and whether the records may be sent now.
@@ -129,16 +129,6 @@ fn charge_quota(context: &RequestContext, bytes: usize) -> (Duration, bool) {
     }
     context.quotas.unrecord(client, client_id, QuotaType::Fetch, bytes as f64);
     (throttle, false)
-}
-
-/// Returns a random fetch session id that no other core can generate.
-///
-/// Each core stores its own sessions, and a client that reconnects may land on another core. Its old id must not match
-/// another client's session there.
-fn session_id(broker: &Broker) -> u64 {
-    let shards = broker.core.shards() as u64;
-    let draws = (1 << 31) / shards;
-    broker.io().random_u64() % draws * shards + broker.io().core() as u64
 }
 
 fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> FetchSessionRequest {
@@ -167,14 +157,7 @@ fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> Fetc
     // Use no session if a topic name is too long to be valid, because a session would repeat it in every response.
     let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
     let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
-    FetchSessionRequest {
-        principal: context.client.principal().clone(),
-        session_id: request.session_id,
-        epoch,
-        by_id,
-        requested: wanted,
-        forgotten,
-    }
+    FetchSessionRequest { session_id: request.session_id, epoch, by_id, requested: wanted, forgotten }
 }
 
 /// The state of one partition in a fetch.

@@ -1,0 +1,80 @@
+//! Routes each operation on a fetch session to the shard that holds the session.
+//!
+//! A session is created on the core of the client's connection, and its id identifies that core. A client that keeps its
+//! connection therefore causes no messages between cores. A client that continues the session on another connection may
+//! reach another core, which then calls the session's shard. The new session of a full request is local again.
+//!
+//! Invariant: a session id, modulo the number of shards, is the index of the shard that holds the session.
+
+use super::Core;
+use crate::fetching::{
+    Fetch, FetchResultSummary, FetchSessionRequest, FetchSessionResponse, LAST_EPOCH, NO_SESSION, SessionCall,
+    SessionReply,
+};
+use crate::protocol::ErrorCode;
+use crate::shard::message::{Reply, Request};
+
+/// Returns the bytes of memory reserved by fetch session `id`, or 0 if it does not exist. The value is also an upper
+/// bound on the size of a Fetch response for the session, without the records.
+pub async fn bytes_of(core: &Core, id: i32) -> usize {
+    let Some(shard) = other_holder(core, id) else { return core.shard().fetch_sessions.borrow().bytes_of(id) };
+    match call(core, shard, SessionCall::BytesOf(id)).await {
+        Some(SessionReply::BytesOf(bytes)) => bytes,
+        _ => 0,
+    }
+}
+
+/// Applies a Fetch request of `principal` to its session, and returns the partitions to read.
+///
+/// # Errors
+/// The top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
+/// FETCH_SESSION_TOPIC_ID_ERROR.
+pub async fn begin(core: &Core, principal: &str, request: FetchSessionRequest) -> Result<Fetch, ErrorCode> {
+    match other_holder(core, request.session_id) {
+        None => {}
+        Some(shard) if request.is_full() => {
+            let close =
+                FetchSessionRequest { epoch: LAST_EPOCH, requested: Vec::new(), forgotten: Vec::new(), ..request };
+            call(core, shard, SessionCall::Begin(principal.to_owned(), close)).await;
+        }
+        Some(shard) => {
+            return match call(core, shard, SessionCall::Begin(principal.to_owned(), request)).await {
+                Some(SessionReply::Begin(fetch)) => fetch,
+                _ => Err(ErrorCode::FetchSessionIdNotFound),
+            };
+        }
+    }
+    core.shard().fetch_sessions.borrow_mut().begin(core.io().now(), principal, request)
+}
+
+/// Creates or updates the session after the partitions of `fetch` have been read, and decides which of them the response
+/// includes. `results` has one entry per partition. Returns `None` if the node is shutting down.
+pub async fn finish(
+    core: &Core,
+    principal: &str,
+    fetch: &Fetch,
+    results: Vec<FetchResultSummary>,
+) -> Option<FetchSessionResponse> {
+    let Some(shard) = other_holder(core, fetch.session_id()) else {
+        let (io, shards) = (core.io(), core.shards() as u64);
+        let new_id = || io.random_u64() % ((1 << 31) / shards) * shards + io.core() as u64;
+        return Some(core.shard().fetch_sessions.borrow_mut().finish(io.now(), principal, fetch, &results, new_id));
+    };
+    match call(core, shard, SessionCall::Finish(principal.to_owned(), fetch.clone(), results)).await? {
+        SessionReply::Finish(response) => Some(response),
+        other => unreachable!("unexpected reply to the completion of a fetch: {other:?}"),
+    }
+}
+
+/// Returns the shard that would hold session `id`, unless that is this core's shard or no session can have that id.
+fn other_holder(core: &Core, id: i32) -> Option<usize> {
+    (id > NO_SESSION).then(|| id as usize % core.shards()).filter(|shard| *shard != core.io().core())
+}
+
+/// Calls the sessions of another shard. Returns `None` if the node is shutting down.
+async fn call(core: &Core, shard: usize, call: SessionCall) -> Option<SessionReply> {
+    match core.request(shard, Request::FetchSession(Box::new(call))).await? {
+        Reply::FetchSession(reply) => Some(reply),
+        other => unreachable!("unexpected shard reply to a fetch session call: {other:?}"),
+    }
+}

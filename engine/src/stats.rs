@@ -106,7 +106,7 @@ impl Histogram {
     }
 }
 
-/// The number of API keys that have counters. The highest key in Kafka 4.1 is 92.
+/// The number of API keys that have counters. The highest key in Kafka 4.4 is 94.
 pub(crate) const APIS: usize = 96;
 
 /// Traffic counters for one Kafka API.
@@ -182,8 +182,8 @@ pub struct RequestRejections {
     pub no_response: Counter,
 }
 
-/// The number of error codes that have counters. Kafka 4.1's codes range from -1 to 133.
-const ERROR_CODES: usize = 136;
+/// The number of error codes that have counters. Kafka 4.4's codes range from -1 to 136.
+const ERROR_CODES: usize = 139;
 
 /// Counts of rejections, by the Kafka error code returned to the client.
 #[derive(Debug)]

@@ -105,6 +105,7 @@ served! {
     DescribeShareGroupOffsets,
     AlterShareGroupOffsets,
     DeleteShareGroupOffsets,
+    UnregisterController,
     ;
     // Corelog's own APIs, which are not advertised.
     CorelogRemoteStorage,
@@ -131,6 +132,7 @@ impl Api {
                 | Api::UnregisterBroker
                 | Api::AddRaftVoter
                 | Api::RemoveRaftVoter
+                | Api::UnregisterController
                 | Api::CorelogRemoteStorage
         )
     }
@@ -183,6 +185,7 @@ impl Api {
                     | Api::UnregisterBroker
                     | Api::AddRaftVoter
                     | Api::RemoveRaftVoter
+                    | Api::UnregisterController
             )
     }
 }

@@ -279,6 +279,7 @@ fn serve<'c>(
         Api::DescribeQuorum => Box::pin(handlers::quorum::describe(broker, context)),
         Api::AddRaftVoter => Box::pin(handlers::quorum::add_voter(broker, context)),
         Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, context)),
+        Api::UnregisterController => Box::pin(handlers::quorum::unregister_controller(broker, context)),
         Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
         Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),

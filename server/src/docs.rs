@@ -3,8 +3,10 @@
 use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
+use engine::metadata::brokers::EndpointType;
 use engine::metadata::configs::{config_docs, reference};
 
+use crate::apis::{Api, SERVED};
 use crate::cli::Cli;
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p corelog --lib docs";
@@ -156,10 +158,28 @@ fn labels(samples: &[&str]) -> String {
     labels.into_iter().map(describe).collect::<Vec<_>>().join("; ")
 }
 
-#[expect(clippy::disallowed_methods, reason = "the pages are source files, not broker data")]
+fn api_table() -> String {
+    let rows = SERVED.iter().map(|key| {
+        let (min, max) = key.versions().into_inner();
+        let versions = if min == max { min.to_string() } else { format!("{min}-{max}") };
+        let on_controllers = Api::of(*key).is_some_and(|api| api.is_supported_on(EndpointType::Controller));
+        table_row(&[&key.code().to_string(), key.name(), &versions, if on_controllers { "yes" } else { "no" }])
+    });
+    table_header(&["Key", "API", "Versions", "On the controller port"]) + &rows.collect::<String>()
+}
+
 fn check_page(file: &str, title: &str, body: &str) {
-    let page = format!("# {title}\n\n<!-- Generated from the code. To update: {UPDATE_COMMAND} -->\n\n{body}");
+    check_end_of_page(file, |_| format!("# {title}\n\n"), &format!("\n{body}"));
+}
+
+/// Checks that a page consists of an introduction, a notice, and `generated`. `introduction` receives the committed
+/// text before the notice, and returns the expected one.
+#[expect(clippy::disallowed_methods, reason = "the pages are source files, not broker data")]
+fn check_end_of_page(file: &str, introduction: impl Fn(&str) -> String, generated: &str) {
+    let notice = format!("<!-- Generated from the code. To update: {UPDATE_COMMAND} -->\n");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(file);
+    let committed = std::fs::read_to_string(&path).unwrap_or_default();
+    let page = introduction(committed.split(&notice).next().unwrap_or_default()) + &notice + generated;
     if std::env::var_os("UPDATE_DOCS").is_some_and(|value| value == "1") {
         std::fs::write(&path, &page).expect("the page is writable");
     }
@@ -175,4 +195,9 @@ fn the_configuration_page_is_current() {
 #[test]
 fn the_metrics_page_is_current() {
     check_page("metrics.md", "Metrics reference", &metrics_page());
+}
+
+#[test]
+fn the_api_table_is_current() {
+    check_end_of_page("compatibility.md", str::to_owned, &api_table());
 }

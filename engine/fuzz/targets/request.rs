@@ -106,6 +106,7 @@ apis! {
     DescribeCluster => DescribeClusterRequest;
     DescribeProducers => DescribeProducersRequest;
     UnregisterBroker => UnregisterBrokerRequest;
+    UnregisterController => UnregisterControllerRequest;
     CorelogRemoteStorage => CorelogRemoteStorageRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;

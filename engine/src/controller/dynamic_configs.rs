@@ -123,6 +123,7 @@ fn is_custom(name: &str) -> bool {
 pub(super) fn check_change(current: &BrokerValues<'_>, updated: &BrokerValues<'_>) -> Result<(), String> {
     broker_configs::check_retention(updated)?;
     broker_configs::check_addresses(updated)?;
+    broker_configs::check_bounds(updated)?;
     for name in THREAD_COUNT_CONFIGS {
         let (current, updated) = (current.number(name), updated.number(name));
         let reason = match updated {

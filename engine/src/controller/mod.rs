@@ -208,8 +208,9 @@ impl Controller {
             }
             ControllerRequest::AddVoter(id, voter) => ControllerReply::Done(voters::add(&mut context, *id, voter)),
             ControllerRequest::RemoveVoter(id, directory_id) => {
-                ControllerReply::Done(voters::remove(&mut context, *id, *directory_id))
+                ControllerReply::Done(voters::retire(&mut context, *id, *directory_id))
             }
+            ControllerRequest::UnregisterController(id) => ControllerReply::Done(voters::unregister(&mut context, *id)),
             ControllerRequest::AnnounceNode(introduction) => {
                 node_info::announce(&mut context, introduction);
                 ControllerReply::Done(Ok(()))

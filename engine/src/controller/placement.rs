@@ -48,8 +48,8 @@ pub(super) fn place_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Re
     place(context, &[], partitions, usize::try_from(replication_factor).expect("the replication factor is positive"))
 }
 
-/// Assigns replicas to `partitions` new partitions of a topic that has the partitions `existing`. Fenced brokers are used
-/// only if there are too few others, and never as leaders.
+/// Assigns replicas to `partitions` new partitions of a topic that has the partitions `existing`. Fenced brokers are
+/// used only if there are too few others, and never as leaders.
 pub(super) fn place(
     context: &mut Context<'_>,
     existing: &[PartitionState],

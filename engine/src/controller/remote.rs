@@ -47,8 +47,9 @@ variants!(PointerChange { 1 => Commit(pointer), 2 => RaiseStart(offset), 3 => Fr
 /// An operator's change that lets the metadata continue with the contents of the store (TS25, TS26).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RemoteRestore {
-    /// Replaces a partition's pointer and starts an unclean epoch in which only the leader is in sync. In a cluster, the
-    /// partition then has no leader, because a replica compares its log with the remote tier before it begins to lead.
+    /// Replaces a partition's pointer and starts an unclean epoch in which only the leader is in sync. In a cluster,
+    /// the partition then has no leader, because a replica compares its log with the remote tier before it begins to
+    /// lead.
     Adopt {
         /// The partition.
         id: PartitionId,
@@ -168,8 +169,9 @@ fn check_pointer(pointer: &RemotePointer, epoch: i32) -> Result<(), ApiError> {
     }
 }
 
-/// Returns the state of a partition that continues with `pointer`, whose manifest was written in the leader epoch `epoch`.
-/// The new epoch is far above that one, so that no client confuses it with an epoch that the metadata has lost.
+/// Returns the state of a partition that continues with `pointer`, whose manifest was written in the leader epoch
+/// `epoch`. The new epoch is far above that one, so that no client confuses it with an epoch that the metadata has
+/// lost.
 fn unclean_state(before: &PartitionState, pointer: &RemotePointer, epoch: i32) -> Result<PartitionState, ApiError> {
     check_pointer(pointer, epoch)?;
     let leader_epoch = (before.leader_epoch + 1).max(epoch.max(pointer.end_epoch) + UNSAFE_RECOVERY_EPOCH_BUMP);
@@ -264,6 +266,16 @@ pub(super) fn check_configs(
         ("bytes", config.local_retention_bytes, config.retention_bytes),
         ("ms", config.local_retention_ms, config.retention_ms),
     ];
+    for ((unit, local, total), lag) in limits.into_iter().zip([config.remote_copy_lag_bytes, config.remote_copy_lag_ms])
+    {
+        let local = if local == -2 { total } else { local };
+        if (0..lag).contains(&local) {
+            return invalid(format!(
+                "Invalid value {lag} for configuration remote.copy.lag.{unit}: Value must not exceed \
+                 local.retention.{unit} (effective value: {local})"
+            ));
+        }
+    }
     for (unit, local, total) in limits.into_iter().filter(|(_, local, _)| *local != -2) {
         if total >= 0 && (local == -1 || local > total) {
             return invalid(format!(

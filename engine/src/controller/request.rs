@@ -91,8 +91,8 @@ pub enum ControllerRequest {
     },
     /// Moves leadership back to the preferred leaders.
     RebalanceLeaders,
-    /// Moves leadership back to those of the given brokers that are in all of their ISRs. The reply lists the brokers that
-    /// still miss leaderships. Only the active controller itself makes this request.
+    /// Moves leadership back to those of the given brokers that are in all of their ISRs. The reply lists the brokers
+    /// that still miss leaderships. Only the active controller itself makes this request.
     RestoreLeaders(BTreeSet<i32>),
     /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
     /// previous disk, or else adds the new one.
@@ -110,6 +110,8 @@ pub enum ControllerRequest {
     AddVoter(i32, Voter),
     /// Removes the voter with this node id and directory id.
     RemoveVoter(i32, Uuid),
+    /// Forgets the controller with this node id, which must have been removed from the voters.
+    UnregisterController(i32),
     /// Records a node's address and supported features.
     AnnounceNode(NodeAnnouncement),
     /// Reports how far each node has replicated the metadata log.
@@ -410,6 +412,7 @@ impl ControllerRequest {
             | ControllerRequest::CreateDelegationToken(..)
             | ControllerRequest::SetDelegationTokenExpiry { .. }
             | ControllerRequest::UnregisterBroker(_)
+            | ControllerRequest::UnregisterController(_)
             | ControllerRequest::AnnounceNode(_)
             | ControllerRequest::AddVoter(..)
             | ControllerRequest::RestoreVote(..)

@@ -4,9 +4,10 @@
 //! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
 use super::Context;
-use crate::metadata::MetadataRecord;
 use crate::metadata::brokers::Voter;
+use crate::metadata::{MetadataRecord, features};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::version::Version;
 
 /// The static config that lets the active controller restore the vote of a node whose disk was replaced.
 pub const AUTO_REPLACE_DISK: &str = "controller.auto.replace.disk";
@@ -62,7 +63,34 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
     Ok(())
 }
 
-pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
+/// Removes a voter on an operator's request. The controller stays registered, because Kafka's tools send
+/// UnregisterController next.
+pub(super) fn retire(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
+    remove(context, id, directory_id)?;
+    if features::version(context.image) >= Version::V4 {
+        context.records.push(MetadataRecord::RemovedController { id, is_registered: true });
+    }
+    Ok(())
+}
+
+/// Unregisters a controller that is no longer a voter (KIP-1312). A voter is refused, because a feature upgrade must
+/// take its supported levels into account.
+pub(super) fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), ApiError> {
+    let image = context.image;
+    let (error, reason) = if id == context.settings.node_id {
+        (ErrorCode::InvalidRequest, "Controller cannot unregister itself while it is active.".to_owned())
+    } else if image.voters.contains_key(&id) {
+        (ErrorCode::InvalidRequest, format!("Controller {id} is still a voter. Remove it from the quorum first."))
+    } else if !image.removed_controllers.contains(&id) {
+        (ErrorCode::ControllerIdNotRegistered, format!("Controller ID {id} is not currently registered."))
+    } else {
+        context.records.push(MetadataRecord::RemovedController { id, is_registered: false });
+        return Ok(());
+    };
+    Err(ApiError::new(error, reason))
+}
+
+fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
     let voters = &context.image.voters;
     // The last voter cannot be removed either. Kafka uses the same error for that.
     if voters.len() < 2 || voters.get(&id).is_none_or(|voter| voter.directory_id != directory_id) {

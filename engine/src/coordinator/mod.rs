@@ -26,6 +26,7 @@ use crate::protocol::{DecodeError, ErrorCode, Uuid};
 use crate::version::Version;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
+use group::interval::AssignmentIntervals;
 use group::{GroupCoordinator, GroupReply, GroupRequest};
 use share_state::{ShareAction, ShareConfig, ShareCoordinator, ShareReply, ShareRequest};
 use transaction::{TransactionConfig, TransactionCoordinator, TransactionReply, TransactionRequest};
@@ -132,13 +133,15 @@ impl Context<'_> {
     }
 }
 
-/// The coordinators' view of cluster metadata: the existing topics and the per-group config overrides.
+/// The coordinators' view of cluster metadata: the existing topics and the dynamic group configs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Topics {
     by_name: BTreeMap<String, TopicInfo>,
     names: BTreeMap<Uuid, String>,
     change_count: u64,
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
+    /// The broker's defaults for the assignment intervals.
+    pub assignment_intervals: AssignmentIntervals,
 }
 
 /// The metadata that coordinators need about a topic.

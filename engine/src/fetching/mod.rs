@@ -12,8 +12,8 @@
 //! returned records moves to the end, so that none starves under a byte limit.
 //!
 //! Sessions are only an optimization: a client that loses one sends a full request. This module does not read partition
-//! state; it remembers the offsets last sent to each client. [`crate::node::fetch_sessions`] finds the core that holds a
-//! session.
+//! state; it remembers the offsets last sent to each client. [`crate::node::fetch_sessions`] finds the core that holds
+//! a session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

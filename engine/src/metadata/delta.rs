@@ -85,6 +85,7 @@ impl MetadataDelta {
             | MetadataRecord::Feature { .. }
             | MetadataRecord::RemoteOwner { .. }
             | MetadataRecord::RemotePurge { .. }
+            | MetadataRecord::RemovedController { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

@@ -5,7 +5,7 @@
 //! that it has applied. This module does no I/O.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -64,6 +64,8 @@ pub struct MetadataImage {
     pub brokers: BTreeMap<i32, Arc<Broker>>,
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
+    /// The former voters that UnregisterController still accepts. They have no other effect on the cluster.
+    pub removed_controllers: BTreeSet<i32>,
     /// The latest information from each controller and broker, such as its supported features, by node id.
     pub node_infos: Map<i32, NodeInfo>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
@@ -107,6 +109,7 @@ impl Default for MetadataImage {
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
             voters: BTreeMap::new(),
+            removed_controllers: BTreeSet::new(),
             node_infos: Map::default(),
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
@@ -292,6 +295,7 @@ impl MetadataImage {
             | MetadataRecord::RemotePointer { .. }
             | MetadataRecord::RemoteOwner { .. }
             | MetadataRecord::RemotePurge { .. }
+            | MetadataRecord::RemovedController { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -348,7 +352,12 @@ impl MetadataImage {
                 self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
                 self.prune_node_info(*id);
             }
-            MetadataRecord::Voter { id, voter: Some(voter) } => drop(self.voters.insert(*id, voter.clone())),
+            MetadataRecord::Voter { id, voter: Some(voter) } => {
+                self.voters.insert(*id, voter.clone());
+                self.removed_controllers.remove(id);
+            }
+            MetadataRecord::RemovedController { id, is_registered: true } => drop(self.removed_controllers.insert(*id)),
+            MetadataRecord::RemovedController { id, is_registered: false } => drop(self.removed_controllers.remove(id)),
             MetadataRecord::Voter { id, voter: None } => {
                 self.voters.remove(id);
                 self.prune_node_info(*id);
@@ -419,6 +428,7 @@ impl MetadataImage {
             metric_names: _,
             brokers,
             voters,
+            removed_controllers,
             node_infos,
             cluster_configs,
             broker_configs,
@@ -443,6 +453,9 @@ impl MetadataImage {
         records.extend((cluster_id != instance_id).then(|| MetadataRecord::ChosenClusterId { id: cluster_id.clone() }));
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
         records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
+        records.extend(
+            removed_controllers.iter().map(|&id| MetadataRecord::RemovedController { id, is_registered: true }),
+        );
         records.extend(
             node_infos.iter().map(|(id, node_info)| MetadataRecord::NodeInfo { id: *id, node_info: node_info.clone() }),
         );

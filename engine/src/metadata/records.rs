@@ -186,6 +186,13 @@ pub enum MetadataRecord {
         /// True if no object is left.
         is_done: bool,
     },
+    /// Records that an operator has removed a controller from the quorum, or has then unregistered it (KIP-1312).
+    RemovedController {
+        /// The controller's node id.
+        id: i32,
+        /// True until the controller is unregistered.
+        is_registered: bool,
+    },
 }
 
 /// An error decoding a metadata record.
@@ -258,6 +265,7 @@ kinds! {
     RemoteOwner = 28,
     RemotePurge = 29,
     ChosenClusterId = 30,
+    RemovedController = 31,
 }
 
 impl Kind {
@@ -335,6 +343,7 @@ impl MetadataRecord {
             MetadataRecord::RemotePointer { .. } => Kind::RemotePointer,
             MetadataRecord::RemoteOwner { .. } => Kind::RemoteOwner,
             MetadataRecord::RemotePurge { .. } => Kind::RemotePurge,
+            MetadataRecord::RemovedController { .. } => Kind::RemovedController,
         }
     }
 
@@ -388,6 +397,10 @@ impl MetadataRecord {
                 put_status(out, *status);
             }
             MetadataRecord::UnregisterBroker { id } => out.put_i32(*id),
+            MetadataRecord::RemovedController { id, is_registered } => {
+                out.put_i32(*id);
+                out.put_u8((*is_registered).into());
+            }
             MetadataRecord::Voter { id, voter } => {
                 out.put_i32(*id);
                 put_value(out, voter.as_ref().map(|voter| voter.address.as_str()));
@@ -545,6 +558,7 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::RemotePointer => decode_remote_pointer,
         Kind::RemoteOwner => decode_remote_owner,
         Kind::RemotePurge => decode_remote_purge,
+        Kind::RemovedController => decode_removed_controller,
     };
     decode(body)
 }
@@ -560,6 +574,13 @@ fn decode_remote_owner(body: &mut Bytes) -> Option<MetadataRecord> {
 
 fn decode_remote_purge(body: &mut Bytes) -> Option<MetadataRecord> {
     Some(MetadataRecord::RemotePurge { topic_id: get_uuid(body)?, is_done: body.try_get_u8().ok()? != 0 })
+}
+
+fn decode_removed_controller(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::RemovedController {
+        id: body.try_get_i32().ok()?,
+        is_registered: body.try_get_u8().ok()? != 0,
+    })
 }
 
 fn decode_cluster(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -961,7 +982,10 @@ mod tests {
     }
 
     fn added_in_version_4() -> Vec<MetadataRecord> {
-        vec![MetadataRecord::ChosenClusterId { id: "orders".to_owned() }]
+        vec![
+            MetadataRecord::ChosenClusterId { id: "orders".to_owned() },
+            MetadataRecord::RemovedController { id: 3, is_registered: true },
+        ]
     }
 
     #[test]

@@ -344,8 +344,8 @@ impl Core {
         receiver
     }
 
-    /// Sends each batch of `produce` to the shard that owns its partition, without waiting. Batches enter a partition in
-    /// the order of these calls. `completed` is notified when the last result has arrived.
+    /// Sends each batch of `produce` to the shard that owns its partition, without waiting. Batches enter a partition
+    /// in the order of these calls. `completed` is notified when the last result has arrived.
     pub fn produce(&self, produce: Produce, completed: &Notify) -> PendingProduce {
         let Produce { acks, version, origin, sent_at, deadline, parts } = produce;
         let pending = self.0.exchange.begin(parts.len(), completed);

@@ -1,8 +1,8 @@
 //! Routes each operation on a fetch session to the shard that holds the session.
 //!
-//! A session is created on the core of the client's connection, and its id identifies that core. A client that keeps its
-//! connection therefore causes no messages between cores. A client that continues the session on another connection may
-//! reach another core, which then calls the session's shard. The new session of a full request is local again.
+//! A session is created on the core of the client's connection, and its id identifies that core. A client that keeps
+//! its connection therefore causes no messages between cores. A client that continues the session on another connection
+//! may reach another core, which then calls the session's shard. The new session of a full request is local again.
 //!
 //! Invariant: a session id, modulo the number of shards, is the index of the shard that holds the session.
 
@@ -47,8 +47,8 @@ pub async fn begin(core: &Core, principal: &str, request: FetchSessionRequest) -
     core.shard().fetch_sessions.borrow_mut().begin(core.io().now(), principal, request)
 }
 
-/// Creates or updates the session after the partitions of `fetch` have been read, and decides which of them the response
-/// includes. `results` has one entry per partition. Returns `None` if the node is shutting down.
+/// Creates or updates the session after the partitions of `fetch` have been read, and decides which of them the
+/// response includes. `results` has one entry per partition. Returns `None` if the node is shutting down.
 pub async fn finish(
     core: &Core,
     principal: &str,

@@ -172,7 +172,8 @@ impl NodeConfig {
         file_bytes * JOURNAL_FILES as u64 + self.copy_limits().reserve_bytes(file_bytes)
     }
 
-    /// Returns the directories that contain the journals, one per data directory. A broker's first startup creates them.
+    /// Returns the directories that contain the journals, one per data directory. A broker's first startup creates
+    /// them.
     pub fn journal_roots(&self) -> impl Iterator<Item = PathBuf> {
         self.data_dirs.iter().map(|dir| data_dir::journals_dir(dir))
     }
@@ -208,7 +209,8 @@ impl NodeConfig {
         data_dir::journal_dir(self.journal_base(shard), shard)
     }
 
-    /// Returns the file size in bytes with which a journal starts. `existing` is the journal of the previous run, if any.
+    /// Returns the file size in bytes with which a journal starts. `existing` is the journal of the previous run, if
+    /// any.
     pub(super) fn journal_file_bytes(&self, existing: Option<&RecoveredJournal>) -> u64 {
         let max = self.max_journal_file_bytes();
         let per_file = |bytes: u64| 1 << (bytes / (self.shards * JOURNAL_FILES) as u64).max(JOURNAL_FILE_STEP).ilog2();

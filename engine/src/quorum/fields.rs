@@ -62,6 +62,7 @@ variants!(ControllerRequest {
     #[since(V2)] 30 => RestoreVote(id, voter),
     #[since(V3)] 31 => ChangeRemote(changes),
     #[since(V3)] 32 => RestoreRemote(restore),
+    #[since(V4)] 33 => UnregisterController(id),
 });
 
 variants!(ControllerReply {

@@ -31,6 +31,7 @@ use super::storage::disk_errors::DiskHealth;
 use super::storage::housekeeping::Housekeeper;
 use super::upcalls::{ReplicaEvents, Upcall};
 use crate::coordinator::group::config::GroupConfig;
+use crate::coordinator::group::interval::AssignmentIntervals;
 use crate::coordinator::share_state::ShareConfig;
 use crate::coordinator::transaction::TransactionConfig;
 use crate::coordinator::{
@@ -396,6 +397,11 @@ impl Coordinators {
         let mut seen = self.topics.borrow_mut();
         // No other reference exists between state machine steps, so this does not clone.
         let topics = Arc::make_mut(&mut seen);
+        let values = image.broker_values(&self.context.settings);
+        topics.assignment_intervals = AssignmentIntervals {
+            consumer_ms: values.number("group.consumer.assignment.interval.ms") as u64,
+            share_ms: values.number("group.share.assignment.interval.ms") as u64,
+        };
         let info = |topic: &Topic| {
             let partitions =
                 i32::try_from(topic.partitions.len()).expect("a topic's partition count must fit in an i32");

@@ -1,7 +1,7 @@
 //! A shard: the partitions owned by one core, and the tasks that serve them.
 //!
-//! Produced batches enter through `Shard::enqueue`, and all other requests through `Shard::handle`. Each partition sees a
-//! connection's batches in the order they were sent. A batch that waits for stable storage does not block later ones.
+//! Produced batches enter through `Shard::enqueue`, and all other requests through `Shard::handle`. Each partition sees
+//! a connection's batches in the order they were sent. A batch that waits for stable storage does not block later ones.
 //! [`crate::node`] connects the shards of a broker.
 //!
 //! `Shard` itself runs the produce path and replication. The other work belongs to the services in `storage`,

@@ -49,8 +49,8 @@ pub(crate) struct Partition {
     allows_delete: bool,
     /// True for an internal topic, in which a coordinator stores its state.
     is_internal: bool,
-    /// True while this leader has yet to restore the markers of transactions that began in the remote tier. It accepts no
-    /// appends until then (TS17).
+    /// True while this leader has yet to restore the markers of transactions that began in the remote tier. It accepts
+    /// no appends until then (TS17).
     has_lost_markers: bool,
 }
 
@@ -131,6 +131,7 @@ fn topic_rules(config: &TopicConfig) -> TopicRules {
         timestamp_before_max_ms: config.message_timestamp_before_max_ms,
         timestamp_after_max_ms: config.message_timestamp_after_max_ms,
         max_message_bytes: config.max_message_bytes.max(0) as usize,
+        max_decompressed_record_bytes: config.max_decompressed_message_bytes.max(0) as u64,
         segment_bytes: config.segment_bytes.max(0) as usize,
         compacted: config.compact,
     }
@@ -158,12 +159,18 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
         bytes: local(config.local_retention_bytes, retention.bytes),
         ..retention
     };
+    let lag = |limit: i64, local: i64| if limit == -1 { local } else { limit };
+    let lag_ms = lag(config.remote_copy_lag_ms, local_retention.ms);
+    let lag_bytes = if lag_ms == 0 { 0 } else { lag(config.remote_copy_lag_bytes, local_retention.bytes) };
+    let copy_lag = Retention { ms: lag_ms, bytes: lag_bytes, by_record_time: false };
     // A broker's default cleanup policy can change after the topic was validated.
     let is_compacted = is_compacted && !config.is_tiered;
     LogConfig {
-        tiering: config
-            .is_tiered
-            .then_some(TieringConfig { local_retention, is_copy_disabled: config.remote_copy_disable }),
+        tiering: config.is_tiered.then_some(TieringConfig {
+            local_retention,
+            copy_lag,
+            is_copy_disabled: config.remote_copy_disable,
+        }),
         segment_bytes: config.segment_bytes.max(1) as u64,
         // Only sealed segments are compacted, so roll within `max.compaction.lag.ms`.
         segment_ms: if is_compacted { config.segment_ms.min(config.max_compaction_lag_ms) } else { config.segment_ms },
@@ -712,8 +719,8 @@ impl Partition {
         EpochEndResult { error, leader_epoch, end_offset }
     }
 
-    /// Resolves a special ListOffsets timestamp: −1 latest visible, −2 earliest, −4 earliest local, −5 latest tiered.
-    /// Returns `None` for any value that needs a search of the log.
+    /// Resolves a special ListOffsets timestamp: −1 latest visible, −2 earliest, −4 earliest local, −5 latest tiered,
+    /// −6 earliest pending upload (KIP-1023). Returns `None` for any value that needs a search of the log.
     pub(crate) fn special_offset(&self, timestamp: i64, read_committed: bool) -> Option<ListedOffset> {
         let log = self.log.borrow();
         let offset = match timestamp {
@@ -721,11 +728,12 @@ impl Partition {
             -2 => log.earliest_offset(),
             -4 => log.earliest_offset().max(log.log_start_offset()),
             -5 if log.has_remote_records() => log.remote().end - 1,
-            -5 => -1,
+            -6 if log.is_tiered() => log.earliest_offset().max(log.remote().end),
+            -5 | -6 => -1,
             _ => return None,
         };
         let leader_epoch = match timestamp {
-            -5 if offset < 0 => -1,
+            -5 | -6 if offset < 0 => -1,
             -5 => log.remote().end_epoch,
             -1 => self.epoch_if_readable().unwrap_or(-1),
             _ => log.leader_epochs().epoch_of(offset).unwrap_or(-1),

@@ -1,7 +1,7 @@
 //! Tiered storage on one shard. `engine/docs/tiered-storage.md` has the rules.
 //!
-//! [`RemoteTier`] is the state that fetches, DeleteRecords and replication share. [`uploads`] has the leader's background
-//! work, and [`purge`] deletes the objects of deleted topics.
+//! [`RemoteTier`] is the state that fetches, DeleteRecords and replication share. [`uploads`] has the leader's
+//! background work, and [`purge`] deletes the objects of deleted topics.
 
 pub(super) mod purge;
 mod round;
@@ -57,7 +57,7 @@ pub struct TierStatus {
     pub local_bytes: u64,
     /// The size of the records in the store.
     pub remote_bytes: u64,
-    /// The size of the sealed segments that wait for their upload.
+    /// The size of the sealed segments that are due for upload.
     pub lag_bytes: u64,
     /// True if the partition waits for `corelog remote adopt`.
     pub is_frozen: bool,

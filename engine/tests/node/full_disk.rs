@@ -195,7 +195,11 @@ impl Broker {
         let request = OffsetCommitRequest {
             group_id: group.to_owned().into(),
             generation_id_or_member_epoch: -1,
-            topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
+            topics: vec![OffsetCommitRequestTopic {
+                name: "t".into(),
+                partitions: vec![partition],
+                ..Default::default()
+            }],
             ..Default::default()
         };
         let request = coordinator::Request::Group(GroupRequest::Commit { request, version: 9 });

@@ -4,10 +4,13 @@
 //! re-encode them to identical bytes, which detects errors in the schema. This codec must also decode them back to the
 //! original, which detects fields that its encoder or decoder omits. The random message generators are derived from the
 //! schema.
+//!
+//! The oracle follows Kafka with a delay. APIs and versions that it does not know get only the round trip here;
+//! `scripts/interop` exchanges them with Kafka's Java classes.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey as OracleKey;
-use wire::protocol::{Blob, Records, Str, Uuid};
+use wire::protocol::{ApiKey, Blob, Records, Str, Uuid};
 use wire::protocol::{DecodeError, Decoder, Encoder, Message, Request};
 
 include!(concat!(env!("OUT_DIR"), "/arbitrary.rs"));
@@ -147,8 +150,19 @@ macro_rules! through_oracle {
 through_oracle!(request_through_oracle, RequestKind);
 through_oracle!(response_through_oracle, ResponseKind);
 
-/// Total number of versions over all APIs. Detects a version that is accidentally removed from the schema.
-const VERSIONS_IN_ALL: usize = 264;
+/// The minimum number of versions, over all APIs, that the oracle must know. Detects an oracle that is skipped by
+/// mistake.
+const MIN_COMPARED_VERSIONS: usize = 264;
+
+/// Returns the oracle's key for `key`, if the oracle knows this version of the API.
+fn oracle_for(key: ApiKey, version: i16) -> Option<OracleKey> {
+    let oracle = OracleKey::try_from(key.code()).ok()?;
+    assert_eq!(format!("{oracle:?}"), key.name(), "the name of API {}", key.code());
+    // The oracle's `valid_versions` includes versions for which it has only the response.
+    let probe = kafka_protocol::messages::RequestKind::decode(oracle, &mut Bytes::new(), version);
+    let is_unknown = probe.is_err_and(|error| format!("{error:#}").contains("version not supported"));
+    (!is_unknown).then_some(oracle)
+}
 
 macro_rules! compare_with_oracle {
     ($($api:ident $request:ident $response:ident,)*) => {
@@ -162,35 +176,38 @@ macro_rules! compare_with_oracle {
                 assert_eq!(<$response as Message>::VERSIONS, $request::API_KEY.versions());
                 // A function for each API: one for all of them would be slow to compile.
                 fn compare(version: i16, seed: u64) {
-                    let r = &mut Random(seed);
+                    let (r, oracle) = (&mut Random(seed), oracle_for($request::API_KEY, version));
                     let tried = case(stringify!($request), version, seed);
                     let message = $request::arbitrary(r, version);
                     let ours = round_trip!($request, message, version, tried);
-                    let theirs = request_through_oracle(OracleKey::$api, &ours, version, &tried);
-                    assert_eq!(ours, theirs, "{tried}: {message:?}");
+                    if let Some(oracle) = oracle {
+                        let theirs = request_through_oracle(oracle, &ours, version, &tried);
+                        assert_eq!(ours, theirs, "{tried}: {message:?}");
+                    }
 
                     let tried = case(stringify!($response), version, seed);
                     let message = $response::arbitrary(r, version);
                     let ours = round_trip!($response, message, version, tried);
-                    let theirs = response_through_oracle(OracleKey::$api, &ours, version, &tried);
-                    assert_eq!(ours, theirs, "{tried}: {message:?}");
+                    if let Some(oracle) = oracle {
+                        let theirs = response_through_oracle(oracle, &ours, version, &tried);
+                        assert_eq!(ours, theirs, "{tried}: {message:?}");
+                    }
                 }
                 for version in $request::API_KEY.versions() {
                     (0..ROUNDS).for_each(|seed| compare(version, seed));
-                    compared += 1;
+                    compared += usize::from(oracle_for($request::API_KEY, version).is_some());
                 }
             })*
-            assert_eq!(compared, VERSIONS_IN_ALL, "versions compared");
+            assert!(compared >= MIN_COMPARED_VERSIONS, "only {compared} versions were compared");
         }
 
         #[test]
         fn headers_are_of_the_oracles_versions() {
             $({
                 use wire::protocol::messages::$request;
-                let oracle = OracleKey::$api;
                 let key = $request::API_KEY;
-                assert_eq!(key.code(), oracle as i16);
                 for version in key.versions() {
+                    let Some(oracle) = oracle_for(key, version) else { continue };
                     let request = oracle.request_header_version(version);
                     assert_eq!(key.request_header_version(version), request, "{key:?} {version}");
                     let response = oracle.response_header_version(version);

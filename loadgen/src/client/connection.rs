@@ -131,6 +131,7 @@ impl Connection {
         let request = ApiVersionsRequest {
             client_software_name: CLIENT_ID.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
+            ..Default::default()
         };
         // A broker that does not support this request version responds in version 0 (KIP-511).
         let mut version = 3;

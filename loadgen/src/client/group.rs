@@ -144,7 +144,11 @@ impl<'a> Member<'a> {
             group_id: self.group.into(),
             generation_id_or_member_epoch: self.generation,
             member_id: self.id.clone().into(),
-            topics: vec![OffsetCommitRequestTopic { name: self.topic.name.clone().into(), partitions }],
+            topics: vec![OffsetCommitRequestTopic {
+                name: self.topic.name.clone().into(),
+                topic_id: self.topic.id,
+                partitions,
+            }],
             ..Default::default()
         };
         let committed = self.coordinator.call(&request, |response| {

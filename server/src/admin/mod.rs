@@ -240,6 +240,7 @@ impl Admin {
         let request = ApiVersionsRequest {
             client_software_name: CORELOG_SOFTWARE_NAME.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
+            ..Default::default()
         };
         self.send(&request, 3, |response| {
             check_error(response.error_code, None)?;
@@ -270,6 +271,7 @@ impl Admin {
             voter_id: node.id,
             voter_directory_id: node.directory_id,
             listeners: address.map(parse).transpose()?.into_iter().map(listener).collect(),
+            ..Default::default()
         };
         self.send(&request, 0, |response| check_error(response.error_code, response.error_message.as_deref()))
     }

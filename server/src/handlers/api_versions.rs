@@ -1,5 +1,6 @@
 //! The ApiVersions handler, and the handlers that reject SASL requests sent outside an authentication exchange.
 
+use engine::metadata::brokers::EndpointType;
 use engine::metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::api_versions::{
@@ -18,6 +19,9 @@ use crate::request::{ConnectionError, RequestContext, Response};
 /// (KAFKA-17011).
 const LEVEL_ZERO_VERSION: i16 = 4;
 
+/// The node id in the request of a client that does not know which node it is connecting to.
+const NO_NODE_ID: i32 = -1;
+
 /// The client software name of Corelog's own tools. A response lists `corelog.version` only for this name, so that
 /// Kafka's tools see exactly Kafka's features.
 pub const CORELOG_SOFTWARE_NAME: &str = "corelog";
@@ -34,11 +38,15 @@ pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Respons
         return context.respond_with_version(&ApiVersionsResponse { error_code, api_keys, ..Default::default() }, 0);
     }
     let request = context.decode()?;
-    if !has_valid_software_info(&request, context.version) {
+    if !is_well_formed(&request, context.version) {
         let error_code = ErrorCode::InvalidRequest.code();
         return context.respond(&ApiVersionsResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
+    if context.client.endpoint_type() == EndpointType::Broker && is_misrouted(&request, &image, broker.node_id()) {
+        let error_code = ErrorCode::RebootstrapRequired.code();
+        return context.respond(&ApiVersionsResponse { error_code, ..Default::default() });
+    }
     let is_supported =
         |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_supported_on(context.client.endpoint_type()));
     let mut response = ApiVersionsResponse {
@@ -61,15 +69,23 @@ pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Respons
     context.respond(&response)
 }
 
-/// Returns true if this ApiVersions request will succeed, so the client has no reason to retry it.
+/// Returns true if this ApiVersions request is valid, so the client has no reason to retry it on this connection.
 pub fn is_valid_request(context: &RequestContext) -> bool {
     ApiKey::ApiVersions.versions().contains(&context.version)
-        && context.decode().is_ok_and(|request| has_valid_software_info(&request, context.version))
+        && context.decode().is_ok_and(|request| is_well_formed(&request, context.version))
 }
 
-fn has_valid_software_info(request: &ApiVersionsRequest<'_>, version: i16) -> bool {
-    version < 3
-        || [&request.client_software_name, &request.client_software_version].iter().all(|name| is_software_name(name))
+/// Returns true if the software name and version are valid, and the cluster id and node id are both given or both
+/// absent.
+fn is_well_formed(request: &ApiVersionsRequest<'_>, version: i16) -> bool {
+    let software = [&request.client_software_name, &request.client_software_version];
+    (version < 3 || software.iter().all(|name| is_software_name(name)))
+        && request.cluster_id.is_some() == (request.node_id != NO_NODE_ID)
+}
+
+/// Returns true if the client meant to reach another cluster or node, for example at a reused address (KIP-1242).
+fn is_misrouted(request: &ApiVersionsRequest<'_>, image: &MetadataImage, node_id: i32) -> bool {
+    request.cluster_id.as_deref().is_some_and(|id| id != image.cluster_id || request.node_id != node_id)
 }
 
 fn version_range(api: ApiKey) -> ApiVersion {

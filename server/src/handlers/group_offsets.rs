@@ -1,6 +1,7 @@
 //! Handlers for committed offsets: OffsetCommit, OffsetFetch and OffsetDelete.
 //!
-//! Unknown topics and partitions are rejected here; the rest of a request goes to the group coordinator.
+//! Unknown topics and partitions are rejected here; the rest of a request goes to the group coordinator. For a request
+//! that identifies topics by id, the coordinator receives both the id and the name to which the ACLs were applied.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,9 +21,9 @@ use engine::protocol::messages::offset_delete::{
     OffsetDeleteResponseTopic,
 };
 use engine::protocol::messages::offset_fetch::{
-    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
-    OffsetFetchResponseTopics,
+    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
+    OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
 use engine::protocol::{ErrorCode, IntoStatic};
 
@@ -38,6 +39,8 @@ use crate::security::changes;
 const BATCHED_FETCH_VERSION: i16 = 8;
 /// First OffsetFetch version with a top-level error code.
 const TOP_LEVEL_ERROR_VERSION: i16 = 2;
+/// First OffsetCommit and OffsetFetch version that identifies topics by id (KIP-848).
+const TOPIC_ID_VERSION: i16 = 10;
 
 /// Checks that the client may read the topic and that the partition exists.
 fn check_partition(
@@ -64,13 +67,20 @@ pub async fn commit(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let mut found = Vec::new();
     for topic in &request.topics {
+        let name = route::topic_name(&image, context.version >= TOPIC_ID_VERSION, &topic.name, topic.topic_id);
         let known = |requested: &OffsetCommitRequestPartition<'_>| {
-            found.push(check_partition(broker, context, &image, &topic.name, requested.partition_index));
+            found.push(name.and_then(|name| check_partition(broker, context, &image, name, requested.partition_index)));
             found.last().is_some_and(Result::is_ok).then(|| requested.clone().into_static())
         };
         let partitions: Vec<_> = yield_budget.map(&topic.partitions, known).await.into_iter().flatten().collect();
-        if !partitions.is_empty() {
-            topics.push(OffsetCommitRequestTopic { name: topic.name.to_string().into(), partitions });
+        if let Ok(name) = name
+            && !partitions.is_empty()
+        {
+            topics.push(OffsetCommitRequestTopic {
+                name: name.to_owned().into(),
+                topic_id: topic.topic_id,
+                partitions,
+            });
         }
     }
     let allowed = authorize(broker, context, Operation::Read, Resource::Group(&request.group_id));
@@ -100,7 +110,7 @@ pub async fn commit(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
             OffsetCommitResponsePartition { partition_index: requested.partition_index, error_code }
         };
         let partitions = yield_budget.map(&topic.partitions, partition_response).await;
-        topics.push(OffsetCommitResponseTopic { name: topic.name.clone(), partitions });
+        topics.push(OffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions });
     }
     context.respond(&OffsetCommitResponse { topics, ..Default::default() })
 }
@@ -115,17 +125,18 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         let groups = fetch_groups(broker, context, request.groups, request.require_stable).await?;
         return context.respond(&OffsetFetchResponse { groups, ..Default::default() });
     }
-    let topics = request.topics.as_ref().map(|topics| {
-        let topic = |topic: &engine::protocol::messages::offset_fetch::OffsetFetchRequestTopic<'static>| {
-            OffsetFetchRequestTopics { name: topic.name.clone(), partition_indexes: topic.partition_indexes.clone() }
-        };
-        topics.iter().map(topic).collect()
-    });
-    let group = OffsetFetchRequestGroup { group_id: request.group_id.clone(), topics, ..Default::default() };
+    let convert = |topic: OffsetFetchRequestTopic<'static>| OffsetFetchRequestTopics {
+        name: topic.name,
+        partition_indexes: topic.partition_indexes,
+        ..Default::default()
+    };
+    let topics: Option<Vec<_>> = request.topics.map(|topics| topics.into_iter().map(convert).collect());
+    let group = OffsetFetchRequestGroup { group_id: request.group_id, topics: topics.clone(), ..Default::default() };
     let mut remaining_bytes = NAMED_OFFSETS_BYTES;
     let mut fetched = fetch_group(broker, context, group, request.require_stable, &mut remaining_bytes).await?;
     if context.version < TOP_LEVEL_ERROR_VERSION && fetched.error_code != 0 {
-        fetched.topics = failed_topics(&request, fetched.error_code).into();
+        let error_code = fetched.error_code;
+        fetched.topics = topics.into_iter().flatten().map(|topic| failed_topic(topic, error_code)).collect();
     }
     let topics = fetched.topics.into_vec().into_iter().map(|topic| OffsetFetchResponseTopic {
         name: topic.name,
@@ -175,8 +186,8 @@ async fn fetch_groups(
     Ok(fetched)
 }
 
-/// Fetches the committed offsets of one group. Unauthorized topics get an error if the request names them, and are
-/// omitted if it asks for all topics.
+/// Fetches the committed offsets of one group. Unauthorized topics and unknown topic ids get an error if the request
+/// lists them, and are omitted if it asks for all topics.
 ///
 /// `remaining_bytes` limits the size of the results for explicitly named topics, and is reduced by the amount used.
 async fn fetch_group(
@@ -189,16 +200,32 @@ async fn fetch_group(
     let group_id = group.group_id.clone();
     let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
     let are_named = group.topics.is_some();
-    let mut hidden = Vec::new();
+    let by_id = context.version >= TOPIC_ID_VERSION;
+    let mut rejected = Vec::new();
     if let Some(topics) = &mut group.topics {
-        let may_name = |name: &str| authorize(broker, context, Operation::Describe, Resource::Topic(name)).is_ok();
-        (*topics, hidden) = std::mem::take(topics).into_iter().partition(|topic| may_name(&topic.name));
-        let rejected: usize = hidden.iter().map(|topic| topic.partition_indexes.len()).sum();
-        let Some(left) = remaining_bytes.checked_sub(rejected * size_of::<OffsetFetchResponsePartitions<'_>>()) else {
-            let error_code = ErrorCode::InvalidRequest.code();
-            return Ok(OffsetFetchResponseGroup { group_id, error_code, ..Default::default() });
-        };
-        *remaining_bytes = left;
+        let (image, yield_budget) = (broker.image(), YieldBudget::new(broker.io()));
+        for mut topic in std::mem::take(topics) {
+            yield_budget.spend(1).await;
+            let name = route::topic_name(&image, by_id, &topic.name, topic.topic_id)
+                .and_then(|name| authorize(broker, context, Operation::Describe, Resource::Topic(name)).map(|()| name));
+            let bytes = match name {
+                // A name can be much longer than the id in the request.
+                Ok(name) => usize::from(by_id) * name.len(),
+                Err(_) => topic.partition_indexes.len() * size_of::<OffsetFetchResponsePartitions<'_>>(),
+            };
+            let Some(left) = remaining_bytes.checked_sub(bytes) else {
+                let error_code = ErrorCode::InvalidRequest.code();
+                return Ok(OffsetFetchResponseGroup { group_id, error_code, ..Default::default() });
+            };
+            *remaining_bytes = left;
+            match name.map(str::to_owned) {
+                Ok(name) => {
+                    topic.name = name.into();
+                    topics.push(topic);
+                }
+                Err(error) => rejected.push((topic, error)),
+            }
+        }
     }
     let requested = GroupRequest::Fetch {
         request: group,
@@ -212,10 +239,9 @@ async fn fetch_group(
                 *remaining_bytes = left;
             }
             let mut topics = fetched.topics.into_vec();
-            topics.retain(|topic| may_see(&topic.name));
-            let error = ErrorCode::TopicAuthorizationFailed.code();
+            topics.retain(|topic| may_see(&topic.name) && !(by_id && topic.topic_id.is_zero()));
             if fetched.error_code == 0 {
-                topics.extend(hidden.iter().map(|topic| failed_topic(&topic.name, &topic.partition_indexes, error)));
+                topics.extend(rejected.into_iter().map(|(topic, error)| failed_topic(topic, error.code())));
             }
             fetched.topics = topics.into();
             fetched
@@ -224,17 +250,8 @@ async fn fetch_group(
     })
 }
 
-/// Applies a group-level error to every requested partition, for versions without a top-level error code.
-fn failed_topics(request: &OffsetFetchRequest<'static>, error_code: i16) -> Vec<OffsetFetchResponseTopics<'static>> {
-    let topics = request.topics.iter().flatten();
-    topics.map(|topic| failed_topic(&topic.name, &topic.partition_indexes, error_code)).collect()
-}
-
-fn failed_topic(
-    name: &engine::protocol::Str<'static>,
-    partitions: &[i32],
-    error_code: i16,
-) -> OffsetFetchResponseTopics<'static> {
+/// Returns the response entry that gives `error_code` for every requested partition of `topic`.
+fn failed_topic(topic: OffsetFetchRequestTopics<'static>, error_code: i16) -> OffsetFetchResponseTopics<'static> {
     let partition = |partition_index: &i32| OffsetFetchResponsePartitions {
         partition_index: *partition_index,
         committed_offset: -1,
@@ -242,7 +259,8 @@ fn failed_topic(
         metadata: Some("".into()),
         error_code,
     };
-    OffsetFetchResponseTopics { name: name.clone(), partitions: partitions.iter().map(partition).collect() }
+    let partitions = topic.partition_indexes.iter().map(partition).collect();
+    OffsetFetchResponseTopics { name: topic.name, topic_id: topic.topic_id, partitions }
 }
 
 /// Handles OffsetDelete: deletes a group's committed offsets for the given partitions.

@@ -187,7 +187,11 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
 /// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DeleteGroupsRequest<'_> = context.decode()?;
-    let unknown = |id: &str, error_code| DeletableGroupResult { error_code, group_id: id.to_owned().into() };
+    let unknown = |id: &str, error_code| DeletableGroupResult {
+        error_code,
+        group_id: id.to_owned().into(),
+        ..Default::default()
+    };
     let kept = delete_share_states(broker, context, &request.groups_names).await?;
     let mut results = for_each_group(
         broker,

@@ -82,13 +82,14 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
 }
 
 /// Checks that the request version supports a special timestamp: latest (-1), earliest (-2), max timestamp (-3),
-/// earliest local (-4) or latest tiered (-5). Values added by later Kafka releases are rejected.
+/// earliest local (-4), latest tiered (-5) or earliest pending upload (-6). Other negative values are rejected.
 fn check_timestamp(timestamp: i64, version: i16) -> Result<(), ErrorCode> {
     let since = match timestamp {
         -2.. => return Ok(()),
         MAX_TIMESTAMP => 7,
         -4 => 8,
         -5 => 9,
+        -6 => 11,
         _ => i16::MAX,
     };
     if version >= since { Ok(()) } else { Err(ErrorCode::UnsupportedVersion) }
@@ -152,10 +153,10 @@ mod tests {
 
     #[test]
     fn special_timestamps_require_their_api_version() {
-        for (timestamp, since) in [(0, 1), (-1, 1), (-2, 1), (-3, 7), (-4, 8), (-5, 9)] {
+        for (timestamp, since) in [(0, 1), (-1, 1), (-2, 1), (-3, 7), (-4, 8), (-5, 9), (-6, 11)] {
             assert_eq!(check_timestamp(timestamp, since), Ok(()));
             assert!(since == 1 || check_timestamp(timestamp, since - 1) == Err(ErrorCode::UnsupportedVersion));
         }
-        assert_eq!(check_timestamp(-6, 10), Err(ErrorCode::UnsupportedVersion));
+        assert_eq!(check_timestamp(-7, 11), Err(ErrorCode::UnsupportedVersion));
     }
 }

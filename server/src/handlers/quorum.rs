@@ -1,19 +1,21 @@
-//! Handlers for the metadata quorum: DescribeQuorum, AddRaftVoter and RemoveRaftVoter. A single-node broker reports
-//! itself as the only voter.
+//! Handlers for the metadata quorum: DescribeQuorum, AddRaftVoter, RemoveRaftVoter and UnregisterController. A
+//! single-node broker reports itself as the only voter.
 
 use std::rc::Rc;
 
 use engine::controller::voters::{NodeState, QuorumState};
 use engine::controller::{ControllerReply, ControllerRequest};
-use engine::metadata::MetadataImage;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
+use engine::metadata::{MetadataImage, features};
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
     ResponseTopicData,
 };
 use engine::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+use engine::protocol::messages::unregister_controller::{UnregisterControllerRequest, UnregisterControllerResponse};
 use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
+use engine::version::Version;
 
 use super::cluster::{authorize_cluster, submit_change};
 use super::error_fields;
@@ -112,7 +114,8 @@ fn quorum_of(state: &QuorumState, topic: &str, partition_index: i32) -> Response
     }
 }
 
-/// Handles AddRaftVoter: promotes a node that already replicates the metadata log to voter.
+/// Handles AddRaftVoter: promotes a node that already replicates the metadata log to voter. The response always
+/// follows the commit, even if `AckWhenCommitted` allows an earlier one.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
@@ -144,6 +147,26 @@ pub async fn remove_voter(broker: &Rc<Broker>, context: &RequestContext) -> Resu
     };
     let (error_code, error_message) = error_fields(&result);
     context.respond(&RemoveRaftVoterResponse { error_code, error_message, ..Default::default() })
+}
+
+/// Handles UnregisterController: forgets a controller that was removed from the quorum (KIP-1312).
+///
+/// # Errors
+/// If the request is malformed or the node is shutting down.
+pub async fn unregister_controller(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: UnregisterControllerRequest = context.decode()?;
+    let result = match authorize_cluster(broker, context, Operation::Alter) {
+        Ok(()) if features::version(&broker.image()) < Version::V4 => Err(ApiError::new(
+            ErrorCode::UnsupportedVersion,
+            "Unregistering a controller needs corelog.version 4. Run `corelog cluster upgrade`.",
+        )),
+        Ok(()) => {
+            submit_change(broker, context, ControllerRequest::UnregisterController(request.controller_id)).await?
+        }
+        rejected => rejected,
+    };
+    let (error_code, error_message) = error_fields(&result);
+    context.respond(&UnregisterControllerResponse { error_code, error_message, ..Default::default() })
 }
 
 fn check_voter_change(broker: &Broker, context: &RequestContext, cluster_id: Option<&str>) -> Result<(), ApiError> {

@@ -23,6 +23,18 @@ pub fn find_topic<'i>(image: &'i MetadataImage, name: &str, id: Uuid) -> Result<
     image.topics.get(&id).map(|topic| &**topic).ok_or(ErrorCode::UnknownTopicId)
 }
 
+/// Returns the name of a topic in a request: `name` itself, or the name of topic `id` if the request's version
+/// identifies topics `by_id`. ACLs apply to the returned name.
+///
+/// # Errors
+/// UNKNOWN_TOPIC_ID.
+pub fn topic_name<'a>(image: &'a MetadataImage, by_id: bool, name: &'a str, id: Uuid) -> Result<&'a str, ErrorCode> {
+    match by_id {
+        true => image.topics.get(&id).map(|topic| topic.name.as_str()).ok_or(ErrorCode::UnknownTopicId),
+        false => Ok(name),
+    }
+}
+
 /// Returns a partition's metadata, or `None` if the topic has no such partition.
 pub fn partition_state(topic: &Topic, partition: i32) -> Option<&PartitionState> {
     topic.partitions.get(usize::try_from(partition).ok()?)

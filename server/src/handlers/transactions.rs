@@ -64,6 +64,10 @@ const ADD_EPOCH_BUMP_VERSION: i16 = 5;
 const COMMIT_IMPLICIT_ADD_VERSION: i16 = 5;
 /// First TxnOffsetCommit version whose clients understand TRANSACTION_ABORTABLE.
 const COMMIT_ABORTABLE_VERSION: i16 = 4;
+/// First TxnOffsetCommit version that identifies topics by id (KIP-1319).
+const COMMIT_TOPIC_ID_VERSION: i16 = 6;
+/// First `transaction.version` in which a marker has a higher producer epoch than its transaction (KIP-1228).
+const EPOCH_BUMP_TRANSACTION_VERSION: i8 = 2;
 /// The last usable producer epoch. Ending a transaction at this epoch may require a new producer id.
 const LAST_EPOCH: i16 = coordinator::transaction::state::LAST_EPOCH;
 
@@ -316,7 +320,7 @@ async fn end_one(
 pub async fn commit_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: TxnOffsetCommitRequest<'_> = context.decode()?;
     let image = broker.image();
-    let find_to_read = |name: &str, index| check_partition(broker, context, Operation::Read, &image, (name, index));
+    let by_id = context.version >= COMMIT_TOPIC_ID_VERSION;
     let allowed = authorize_transactional_id(broker, context, &request.transactional_id)
         .and_then(|()| authorize(broker, context, Operation::Read, Resource::Group(&request.group_id)));
     let yield_budget = YieldBudget::new(broker.io());
@@ -324,13 +328,21 @@ pub async fn commit_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Re
     // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let mut found = Vec::new();
     for topic in &request.topics {
+        let name = route::topic_name(&image, by_id, &topic.name, topic.topic_id);
         let known = |requested: &TxnOffsetCommitRequestPartition<'_>| {
-            found.push(find_to_read(&topic.name, requested.partition_index).map(drop));
+            let index = requested.partition_index;
+            found.push(name.and_then(|name| check_partition(broker, context, Operation::Read, &image, (name, index))));
             found.last().is_some_and(Result::is_ok).then(|| requested.clone().into_static())
         };
         let partitions: Vec<_> = yield_budget.map(&topic.partitions, known).await.into_iter().flatten().collect();
-        if !partitions.is_empty() {
-            topics.push(TxnOffsetCommitRequestTopic { name: topic.name.to_string().into(), partitions });
+        if let Ok(name) = name
+            && !partitions.is_empty()
+        {
+            topics.push(TxnOffsetCommitRequestTopic {
+                name: name.to_owned().into(),
+                topic_id: topic.topic_id,
+                partitions,
+            });
         }
     }
     let committed = match allowed {
@@ -361,7 +373,7 @@ pub async fn commit_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Re
             },
         };
         let partitions = yield_budget.map(&topic.partitions, partition_response).await;
-        topics.push(TxnOffsetCommitResponseTopic { name: topic.name.clone(), partitions });
+        topics.push(TxnOffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions });
     }
     context.respond(&TxnOffsetCommitResponse { topics, ..Default::default() })
 }
@@ -392,7 +404,7 @@ async fn commit_in_transaction(
         Err(ErrorCode::NotLeaderOrFollower) => return Ok(Err(ErrorCode::NotCoordinator)),
         Err(error) => return Ok(Err(error)),
     };
-    let request = coordinator::Request::Group(GroupRequest::CommitInTransaction(request));
+    let request = coordinator::Request::Group(GroupRequest::CommitInTransaction { request, version });
     let request = Request::CoordinateInTransaction(id, request, producer, guard);
     let reply = broker.core.request(owner(id, broker.core.shards()), request).await;
     Ok(match reply {
@@ -423,12 +435,13 @@ pub async fn write_markers(broker: &Rc<Broker>, context: &RequestContext) -> Res
             producer_epoch: requested.producer_epoch,
             coordinator_epoch: requested.coordinator_epoch,
         };
+        let bumped = requested.transaction_version >= EPOCH_BUMP_TRANSACTION_VERSION;
         for topic in &requested.topics {
             for index in &topic.partition_indexes {
                 yield_budget.spend(1).await;
                 let found = allowed.and_then(|()| route::find_anywhere(&image, &topic.name, *index));
                 if let Ok(id) = found {
-                    fan_out.add(id, results.len(), MarkerPart { id, marker, bumped: false });
+                    fan_out.add(id, results.len(), MarkerPart { id, marker, bumped });
                 }
                 results.push(found.err().unwrap_or(ErrorCode::None));
             }

@@ -138,7 +138,9 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         R::Reassign { reassignments: wishes, .. } => {
             Box::new(wishes.iter().map(|it| format!("{}-{} to {:?}", it.topic, it.partition, it.replicas)))
         }
-        R::UnregisterBroker(id) | R::AddVoter(id, _) | R::RemoveVoter(id, _) => Box::new(once(format!("node {id}"))),
+        R::UnregisterBroker(id) | R::UnregisterController(id) | R::AddVoter(id, _) | R::RemoveVoter(id, _) => {
+            Box::new(once(format!("node {id}")))
+        }
         R::CreateAcls(bindings) => Box::new(bindings.iter().map(acl)),
         R::DeleteAcls(filters) => Box::new(filters.iter().map(|filter| format!("{filter:?}"))),
         R::AlterClientQuotas { alterations, validate_only: false } => {

@@ -5,11 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use engine::protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
 use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
+use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
@@ -129,7 +134,7 @@ impl Tiered {
 
     fn commit(&self, committed_offset: i64) {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions }];
+        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions, ..Default::default() }];
         let request = OffsetCommitRequest { group_id: GROUP.into(), topics, ..Default::default() };
         await_some("the commit", || {
             self.coordinator()
@@ -357,4 +362,37 @@ fn a_single_node_freezes_and_adopts_after_a_rollback() {
 #[test]
 fn a_cluster_freezes_and_adopts_after_a_rollback() {
     adopt_after_a_rollback(65, 3);
+}
+
+#[test]
+fn copy_lag_delays_uploads_and_list_offsets_reports_the_first_pending_one() {
+    let tiered = Tiered::new(69, 1);
+    let configure = |settings: &[(&'static str, &'static str)]| {
+        let set = |&(name, value): &(&'static str, &'static str)| AlterableConfig {
+            name: name.into(),
+            config_operation: 0,
+            value: Some(value.into()),
+        };
+        let configs = settings.iter().map(set).collect();
+        let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: TOPIC.into(), configs }];
+        let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+        tiered.leader().request(&request, 1, |it| it.responses[0].error_code).expect("a response")
+    };
+    let pending = || {
+        let partitions = vec![ListOffsetsPartition { timestamp: -6, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: TOPIC.into(), partitions }];
+        let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+        tiered.leader().request(&request, 11, |it| it.topics[0].partitions[0].offset).expect("a response")
+    };
+    let lag = [("remote.copy.lag.ms", "3600000"), ("remote.copy.lag.bytes", "2000000")];
+    assert_eq!(configure(&lag), ErrorCode::InvalidConfig.code(), "the lag exceeds the local retention");
+    assert_eq!(configure(&[lag[0], lag[1], ("local.retention.bytes", "-2")]), 0);
+    assert_eq!(pending(), 0);
+    // Seven records follow the first segment, and only four the second.
+    tiered.produce(0..10);
+    tiered.await_partition("an upload", |it| it["remote_end_offset"] != 0 && it["lag_bytes"] == 0);
+    assert_eq!(pending(), 3);
+    assert_eq!(configure(&[("remote.copy.lag.ms", "1")]), 0);
+    tiered.await_partition("the other uploads", |it| it["remote_end_offset"] == 9);
+    assert_eq!(pending(), 9);
 }

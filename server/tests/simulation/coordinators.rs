@@ -72,6 +72,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         ("transaction.state.log.num.partitions", "3"),
         ("group.initial.rebalance.delay.ms", *rng.pick(&["0", "50"])),
         ("group.min.session.timeout.ms", "100"),
+        ("group.consumer.assignment.interval.ms", "150"),
         ("group.consumer.heartbeat.interval.ms", "100"),
         ("group.consumer.min.heartbeat.interval.ms", "100"),
         ("group.consumer.min.session.timeout.ms", "200"),

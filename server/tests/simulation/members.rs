@@ -108,6 +108,16 @@ impl Member {
         let Some((partition, (position, _))) = self.positions.first_key_value().map(|(at, found)| (*at, *found)) else {
             return Ok(());
         };
+        self.commit_stale_at((partition, position), generation, newest).await
+    }
+
+    /// Commits an offset at or below `position` under an old generation. The broker must reject it.
+    pub(crate) async fn commit_stale_at(
+        &mut self,
+        (partition, position): (i32, i64),
+        generation: i32,
+        newest: i32,
+    ) -> Result<(), MembershipEnd> {
         let stale = Committer { generation, ..self.committer.clone() };
         let offset = position.saturating_sub(self.rng.log_below(4) as i64).max(0);
         self.connection.shared.count("stale commits");

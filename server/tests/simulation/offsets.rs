@@ -45,7 +45,11 @@ pub(crate) async fn commit(
         group_id: committer.group.into(),
         generation_id_or_member_epoch: committer.generation,
         member_id: committer.member.clone().into(),
-        topics: vec![OffsetCommitRequestTopic { name: topic.name.clone().into(), partitions: vec![requested] }],
+        topics: vec![OffsetCommitRequestTopic {
+            name: topic.name.clone().into(),
+            partitions: vec![requested],
+            ..Default::default()
+        }],
         ..Default::default()
     };
     let reply = connection.request(&request, 9).await?;
@@ -87,8 +91,11 @@ async fn fetch_offsets(
     group: &str,
     partitions: &[i32],
 ) -> Result<Option<Vec<i64>>, ConnectionLost> {
-    let topics =
-        vec![OffsetFetchRequestTopics { name: topic.name.clone().into(), partition_indexes: partitions.to_vec() }];
+    let topics = vec![OffsetFetchRequestTopics {
+        name: topic.name.clone().into(),
+        partition_indexes: partitions.to_vec(),
+        ..Default::default()
+    }];
     let requested = OffsetFetchRequestGroup {
         group_id: group.to_owned().into(),
         member_epoch: -1,

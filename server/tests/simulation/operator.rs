@@ -37,6 +37,7 @@ pub(crate) async fn send_stale_markers(shared: Rc<Shared>, io: Io) {
                 partition_indexes: vec![stale.partition],
             }],
             coordinator_epoch: COORDINATOR_EPOCH,
+            ..Default::default()
         };
         let request = WriteTxnMarkersRequest { markers: vec![marker] };
         let Ok(reply) = connection.request(&request, 1).await else { continue };

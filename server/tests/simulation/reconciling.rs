@@ -65,14 +65,17 @@ impl Member {
         }
         let before = self.committer.generation;
         let owned: BTreeSet<i32> = self.positions.keys().copied().collect();
+        let positions = self.positions.clone();
         let is_full_heartbeat = before == JOIN_EPOCH || self.rng.one_in(3);
         let assigned = self.heartbeat(before, is_full_heartbeat.then_some(&owned)).await?;
         if let Some(assigned) = assigned {
             self.reconcile(assigned).await?;
         }
         let epoch = self.committer.generation;
-        if before > JOIN_EPOCH && before < epoch && self.rng.one_in(3) {
-            self.commit_stale(before, epoch).await?;
+        // The older epoch stays valid for the partitions that the member has kept (KIP-1251), but not for the others.
+        let revoked = positions.into_iter().find(|(at, _)| !self.positions.contains_key(at));
+        if let Some((partition, (position, _))) = revoked.filter(|_| before < epoch) {
+            self.commit_stale_at((partition, position), before, epoch).await?;
         }
         for _ in 0..self.rng.below(5) {
             match self.consume(epoch).await? {

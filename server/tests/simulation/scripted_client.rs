@@ -308,7 +308,11 @@ impl ScriptedClient {
             let request = OffsetCommitRequest {
                 group_id: "group".into(),
                 generation_id_or_member_epoch: -1,
-                topics: vec![OffsetCommitRequestTopic { name: topic.name.clone().into(), partitions: vec![partition] }],
+                topics: vec![OffsetCommitRequestTopic {
+                    name: topic.name.clone().into(),
+                    partitions: vec![partition],
+                    ..Default::default()
+                }],
                 ..Default::default()
             };
             let Some(reply) = self.request(&request, 9).await else { continue };
@@ -438,7 +442,11 @@ impl ScriptedClient {
     async fn check_commit(&mut self, acked: &AckedState, topic: &Topic) -> Result<(), String> {
         let Some(committed) = acked.commits.borrow().get(&topic.id.0).copied() else { return Ok(()) };
         loop {
-            let topics = vec![OffsetFetchRequestTopics { name: topic.name.clone().into(), partition_indexes: vec![0] }];
+            let topics = vec![OffsetFetchRequestTopics {
+                name: topic.name.clone().into(),
+                partition_indexes: vec![0],
+                ..Default::default()
+            }];
             let group = OffsetFetchRequestGroup {
                 group_id: "group".into(),
                 member_epoch: -1,

@@ -363,6 +363,7 @@ impl Producer {
             topics: vec![TxnOffsetCommitRequestTopic {
                 name: self.topic.name.clone().into(),
                 partitions: vec![partition],
+                ..Default::default()
             }],
             ..Default::default()
         };

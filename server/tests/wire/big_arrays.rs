@@ -276,7 +276,11 @@ fn committed_offsets() {
         let finds = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
         assert_eq!(client.request(&finds, 4).await.coordinators[0].error_code, 0);
         let partition = |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
-        let topic = OffsetCommitRequestTopic { name: "t".into(), partitions: (0..PARTITIONS).map(partition).collect() };
+        let topic = OffsetCommitRequestTopic {
+            name: "t".into(),
+            partitions: (0..PARTITIONS).map(partition).collect(),
+            ..Default::default()
+        };
         let request = OffsetCommitRequest { group_id: "g".into(), topics: vec![topic], ..Default::default() };
         let reply = client.request(&request, 8).await;
         assert!(reply.topics[0].partitions.iter().all(|partition| partition.error_code == 0));

@@ -79,7 +79,7 @@ async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Connec
         OffsetCommitRequestPartition { committed_offset: offset, committed_metadata: None, ..Default::default() };
     let request = OffsetCommitRequest {
         group_id: "g".into(),
-        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
+        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition], ..Default::default() }],
         ..Default::default()
     };
     let reply = connection.request(&request, 8).await?;
@@ -91,7 +91,7 @@ async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Connec
 
 /// The committed offset, −1 for none; `None` if the coordinator is loading.
 async fn fetch(connection: &mut Connection) -> Result<Option<i64>, ConnectionLost> {
-    let topics = vec![OffsetFetchRequestTopics { name: "t".into(), partition_indexes: vec![0] }];
+    let topics = vec![OffsetFetchRequestTopics { name: "t".into(), partition_indexes: vec![0], ..Default::default() }];
     let group = OffsetFetchRequestGroup { group_id: "g".into(), topics: Some(topics), ..Default::default() };
     let request = OffsetFetchRequest { groups: vec![group], ..Default::default() };
     let reply = connection.request(&request, 8).await?;
@@ -307,7 +307,7 @@ async fn commit_as(
         group_id: "g".into(),
         member_id: member.clone().into(),
         generation_id_or_member_epoch: *generation,
-        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
+        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition], ..Default::default() }],
         ..Default::default()
     };
     let reply = connection.request(&request, 8).await?;

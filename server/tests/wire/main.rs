@@ -12,5 +12,6 @@ mod connection;
 mod groups;
 mod harness;
 mod hostile;
+mod identity;
 mod order;
 mod share_groups;

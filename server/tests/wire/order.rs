@@ -196,7 +196,7 @@ fn unsupported_request_closes_connection_except_api_versions() {
     broker.run_client(|io, address| async move {
         // (request bytes, expected response): an unknown API key, an unsupported version, an oversized frame, a
         // truncated header, and a future ApiVersions version, which must get Kafka's exact response.
-        let golden: &[u8] = &[0, 0, 0, 9, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 4];
+        let golden: &[u8] = &[0, 0, 0, 9, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 5];
         let cases: [(&[u8], Option<&[u8]>); 5] = [
             (&[0, 0, 0, 11, 3, 231, 0, 0, 0, 0, 0, 9, 0, 1, b'p'], None),
             (&[0, 0, 0, 11, 0, 1, 0, 3, 0, 0, 0, 9, 0, 1, b'p'], None),

@@ -276,7 +276,11 @@ fn broker_with(
     settings: &'static [(&str, &str)],
     configs: &[(&str, &str)],
 ) -> (TestBroker, Uuid) {
-    let configs = [&[("group.share.min.record.lock.duration.ms", "1000")][..], configs].concat();
+    let configs = [
+        &[("group.share.min.record.lock.duration.ms", "1000"), ("group.share.assignment.interval.ms", "0")][..],
+        configs,
+    ]
+    .concat();
     let broker = TestBroker::new(seed, &configs);
     let topic = broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;

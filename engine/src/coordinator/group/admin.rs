@@ -80,7 +80,7 @@ impl GroupCoordinator {
                 ErrorCode::None
             }
         };
-        DeletableGroupResult { group_id: id.to_owned().into(), error_code: error.code() }
+        DeletableGroupResult { group_id: id.to_owned().into(), error_code: error.code(), ..Default::default() }
     }
 
     pub(super) fn delete_if_empty(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {

@@ -1,8 +1,8 @@
 //! A consumer group (KIP-848), in which the coordinator computes the assignment and delivers it in heartbeat responses.
 //!
-//! Every change of membership, subscriptions or subscribed topics bumps the group epoch. The next heartbeat computes
-//! the target assignment for that epoch. Each member then converges on its target independently (`reconcile`), so the
-//! group never stops as a whole.
+//! Every change of membership, subscriptions or subscribed topics bumps the group epoch. The first heartbeat after
+//! the assignment interval computes the target assignment for that epoch. Each member then converges on its target
+//! independently (`reconcile`), so the group never stops as a whole.
 //!
 //! Invariant: a partition is owned by at most one member at a time. A partition pending revocation still counts as
 //! owned.
@@ -21,7 +21,8 @@ use bytes::Bytes;
 
 use super::assignor::{Assignor, Subscriber, Subscribers};
 use super::config::GroupConfig;
-use super::records::assignment;
+use super::interval::AssignmentTimer;
+use super::records::{assignment, assignment_bytes};
 use super::{Client, GroupContext};
 use crate::coordinator::Topics;
 use crate::protocol::messages::consumer_group_describe::{
@@ -32,6 +33,7 @@ use crate::protocol::messages::consumer_group_heartbeat::{
     ResponseTopicPartitions,
 };
 use crate::protocol::{ErrorCode, Uuid};
+use crate::version::Version;
 use records::{Change, ConsumerChange};
 use regexes::{RegexEntry, ResolvedRegex, check_regex};
 
@@ -117,6 +119,36 @@ pub(crate) struct CurrentAssignment {
     pub assigned: Assignment,
     /// The partitions that the member still has to revoke.
     pub revoking: Assignment,
+    /// For each partition in `assigned` and `revoking`, the member epoch since which the member has owned it without
+    /// interruption (KIP-1251). Empty if those epochs are not stored.
+    pub assignment_epochs: AssignmentEpochs,
+}
+
+/// An epoch for each partition, by topic id and partition index.
+pub(crate) type AssignmentEpochs = BTreeMap<Uuid, BTreeMap<i32, i32>>;
+
+impl CurrentAssignment {
+    /// Returns the member epoch since which the member is known to have owned a partition, or `None` if the member does
+    /// not own it.
+    fn assignment_epoch(&self, topic: Uuid, partition: i32) -> Option<i32> {
+        let contains = |assignment: &Assignment| assignment.get(&topic).is_some_and(|it| it.contains(&partition));
+        let stored = self.assignment_epochs.get(&topic).and_then(|epochs| epochs.get(&partition)).copied();
+        // The epoch of a static member that has left is negative.
+        (contains(&self.assigned) || contains(&self.revoking))
+            .then(|| stored.unwrap_or(self.epoch.max(self.previous_epoch)))
+    }
+
+    /// Returns `next`, the successor of this assignment, with its assignment epochs. A partition that the member
+    /// already owns keeps its epoch, and any other partition gets the member epoch of `next`.
+    fn followed_by(&self, next: CurrentAssignment) -> CurrentAssignment {
+        let mut assignment_epochs = AssignmentEpochs::new();
+        for (topic, partitions) in next.assigned.iter().chain(&next.revoking) {
+            let epoch_of =
+                |partition: &i32| (*partition, self.assignment_epoch(*topic, *partition).unwrap_or(next.epoch));
+            assignment_epochs.entry(*topic).or_default().extend(partitions.iter().map(epoch_of));
+        }
+        CurrentAssignment { assignment_epochs, ..next }
+    }
 }
 
 /// A member of a consumer group.
@@ -164,6 +196,7 @@ pub(crate) struct ConsumerGroup {
     /// Member ids by instance id.
     instances: BTreeMap<String, String>,
     assignment_epoch: i32,
+    assignment_timer: AssignmentTimer,
     targets: BTreeMap<String, Assignment>,
     /// The member that owns each partition, including partitions pending revocation.
     owners: BTreeMap<Uuid, BTreeMap<i32, String>>,
@@ -184,6 +217,25 @@ impl ConsumerGroup {
     fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: Change) {
         cx.step.records.push(change.record(&self.id));
         self.apply(change);
+    }
+
+    /// Changes a member's current assignment from `before` to `next`. The assignment epochs are derived from `before`,
+    /// if the cluster's version and the record size limit allow storing them.
+    fn change_assignment(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        id: &str,
+        before: &CurrentAssignment,
+        next: CurrentAssignment,
+    ) {
+        // The epochs double the size of the partition lists.
+        let lists_bytes = 2 * (assignment_bytes(&next.assigned) + assignment_bytes(&next.revoking));
+        let fits = lists_bytes + self.id.len() + id.len() + MEMBER_RECORD_OVERHEAD_BYTES <= cx.context.max_record_bytes;
+        let next = match cx.context.version >= Version::V4 && fits {
+            true => before.followed_by(next),
+            false => CurrentAssignment { assignment_epochs: AssignmentEpochs::new(), ..next },
+        };
+        self.change(cx, Change::Current(id.to_owned(), next));
     }
 
     /// Returns true if the group has no members.
@@ -485,10 +537,25 @@ impl ConsumerGroup {
                 self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
             }
         }
-        if self.epoch > self.assignment_epoch {
+        if self.epoch > self.assignment_epoch && self.may_assign(cx, id) {
             self.assign(cx);
         }
         self.reconcile(cx, id, member_update.owned);
+    }
+
+    /// Returns true if the request of member `id` may compute a target assignment now (KIP-1263). Two kinds of member
+    /// do not wait for the assignment interval:
+    /// - A classic member, which would repeat JoinGroup without a pause until it gets the group epoch.
+    /// - A member whose target has a topic to which it no longer subscribes.
+    fn may_assign(&self, cx: &GroupContext<'_, '_>, id: &str) -> bool {
+        let (topics, metadata) = (cx.context.topics, &self.members[id].metadata);
+        let own_ms = topics.numeric_group_config(&self.id, "consumer.assignment.interval.ms");
+        let matched = metadata.regex.as_ref().and_then(|regex| self.regexes.get(regex));
+        let is_unwanted =
+            |name: &str| !metadata.subscribed.contains(name) && matched.is_none_or(|it| !it.topics.contains(name));
+        self.assignment_timer.has_expired(cx.context.now_ms, own_ms.unwrap_or(topics.assignment_intervals.consumer_ms))
+            || metadata.classic.is_some()
+            || self.targets.get(id).into_iter().flatten().filter_map(|(id, _)| topics.name(*id)).any(is_unwanted)
     }
 
     /// Moves a member's assignment towards its target, by revoking partitions or by adding ones that no other member
@@ -506,7 +573,8 @@ impl ConsumerGroup {
         let current = &self.members[id].current;
         let Some(next) = reconcile::next(current, self.assignment_epoch, target, owned, is_free) else { return };
         let must_revoke = next.state == MemberState::UnrevokedPartitions;
-        self.change(cx, Change::Current(id.to_owned(), next));
+        let before = current.clone();
+        self.change_assignment(cx, id, &before, next);
         let member = self.members.get_mut(id).expect("the member being reconciled exists");
         if member.metadata.classic.is_none() {
             let timeout_ms = millis(member.metadata.rebalance_timeout_ms);
@@ -527,14 +595,8 @@ impl ConsumerGroup {
                 self.change(cx, Change::Target(id.to_owned(), target));
             }
         }
-        let current = CurrentAssignment {
-            epoch: 0,
-            previous_epoch: 0,
-            state: MemberState::Stable,
-            assigned: current.assigned,
-            revoking: Assignment::new(),
-        };
-        self.change(cx, Change::Current(id.to_owned(), current));
+        let next = CurrentAssignment { assigned: current.assigned.clone(), ..Default::default() };
+        self.change_assignment(cx, id, &current, next);
     }
 
     /// Returns the enabled assignor that most members prefer. Ties go to the one configured first.
@@ -564,6 +626,7 @@ impl ConsumerGroup {
             }
         }
         self.change(cx, Change::TargetEpoch(self.epoch));
+        self.assignment_timer.restart(cx.context.now_ms);
     }
 }
 
@@ -601,13 +664,13 @@ impl ConsumerGroup {
     /// Marks a static member as temporarily absent. It keeps its partitions until its session expires.
     fn leave_temporarily(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let current = self.members[id].current.clone();
-        let current = CurrentAssignment {
+        let next = CurrentAssignment {
             epoch: STATIC_LEAVE_EPOCH,
             previous_epoch: current.epoch,
             revoking: Assignment::new(),
-            ..current
+            ..current.clone()
         };
-        self.change(cx, Change::Current(id.to_owned(), current));
+        self.change_assignment(cx, id, &current, next);
         self.members.get_mut(id).expect("the leaving member exists").rebalance_deadline = None;
     }
 
@@ -663,8 +726,10 @@ impl ConsumerGroup {
         self.change(cx, Change::GroupTombstone);
     }
 
-    /// Validates an offset commit. It must come from a member at its current epoch. A commit without member information
-    /// is accepted if the group is empty or the commit is transactional.
+    /// Validates an offset commit for `partitions`. It must come from a member. An older epoch than the member's
+    /// current one is accepted if the member has owned all of those partitions since that epoch, because no other
+    /// member can have committed for them in between (KIP-1251). A commit without member information is accepted if the
+    /// group is empty or the commit is transactional.
     ///
     /// # Errors
     /// Returns the Kafka error code for the response.
@@ -675,6 +740,7 @@ impl ConsumerGroup {
         epoch: i32,
         transactional: bool,
         supports_epochs: bool,
+        mut partitions: impl Iterator<Item = (Uuid, i32)>,
     ) -> Result<(), ErrorCode> {
         if epoch < 0 && self.members.is_empty() {
             return Ok(());
@@ -687,7 +753,9 @@ impl ConsumerGroup {
         if !transactional && !is_classic && !supports_epochs {
             return Err(ErrorCode::UnsupportedVersion);
         }
-        match (epoch == member.current.epoch, is_classic) {
+        let current = &member.current;
+        let was_owned = |(topic, index)| current.assignment_epoch(topic, index).is_some_and(|since| since <= epoch);
+        match (epoch == current.epoch || epoch < current.epoch && partitions.all(was_owned), is_classic) {
             (true, _) => Ok(()),
             (false, true) => Err(ErrorCode::IllegalGeneration),
             (false, false) => Err(ErrorCode::StaleMemberEpoch),

@@ -79,7 +79,7 @@ impl GroupCoordinator {
             WriteScope::Unrestricted => {
                 let id = match &request {
                     GroupRequest::Commit { request, .. } => Some(request.group_id.to_string()),
-                    GroupRequest::CommitInTransaction(request) => Some(request.group_id.to_string()),
+                    GroupRequest::CommitInTransaction { request, .. } => Some(request.group_id.to_string()),
                     _ => None,
                 };
                 let step = self.dispatch(context, ticket, request);
@@ -106,7 +106,7 @@ impl GroupCoordinator {
                 is_member(&request.group_id, &request.member_id)
             }
             GroupRequest::Commit { request, .. } => self.groups.contains_key(&*request.group_id),
-            GroupRequest::CommitInTransaction(request) => self.groups.contains_key(&*request.group_id),
+            GroupRequest::CommitInTransaction { request, .. } => self.groups.contains_key(&*request.group_id),
             _ => true,
         }
     }
@@ -143,7 +143,7 @@ impl GroupCoordinator {
     fn growth_of_offsets(&self, request: &GroupRequest) -> usize {
         match request {
             GroupRequest::Commit { request, .. } => self.growth_of_commit(request),
-            GroupRequest::CommitInTransaction(request) => self.growth_of_commit_in_transaction(request),
+            GroupRequest::CommitInTransaction { request, .. } => self.growth_of_commit_in_transaction(request),
             _ => 0,
         }
     }

@@ -11,6 +11,7 @@ pub mod assignor;
 pub(crate) mod classic;
 pub(crate) mod config;
 pub mod consumer;
+pub(crate) mod interval;
 mod memory;
 mod offset_requests;
 mod read_only;
@@ -115,7 +116,12 @@ pub enum GroupRequest {
         version: i16,
     },
     /// TxnOffsetCommit. The caller has checked that the transaction is open and that the topics exist.
-    CommitInTransaction(TxnOffsetCommitRequest<'static>),
+    CommitInTransaction {
+        /// The decoded request.
+        request: TxnOffsetCommitRequest<'static>,
+        /// The API version of the request.
+        version: i16,
+    },
     /// OffsetFetch for one group.
     Fetch {
         /// The group's part of the request.
@@ -311,12 +317,12 @@ impl GroupCoordinator {
                 let reply = self.commit(context, &mut step, &request, version);
                 step.reply(ticket, reply);
             }
-            GroupRequest::CommitInTransaction(request) => {
-                let reply = self.commit_in_transaction(context, &mut step, &request);
+            GroupRequest::CommitInTransaction { request, version } => {
+                let reply = self.commit_in_transaction(context, &mut step, &request, version);
                 step.reply(ticket, reply);
             }
             GroupRequest::Fetch { request, stable, max_bytes } => {
-                let reply = self.fetch(&request, stable, max_bytes);
+                let reply = self.fetch(context.topics, &request, stable, max_bytes);
                 step.reply(ticket, reply);
             }
             GroupRequest::DeleteOffsets(request) => {

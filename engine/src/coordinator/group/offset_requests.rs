@@ -3,8 +3,7 @@
 use super::classic::ClassicGroup;
 use super::{Group, GroupCoordinator, GroupReply};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset};
-use crate::coordinator::{Context, Producer, Reply, Step};
-use crate::protocol::ErrorCode;
+use crate::coordinator::{Context, Producer, Reply, Step, Topics};
 use crate::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
@@ -17,12 +16,27 @@ use crate::protocol::messages::offset_fetch::{
 use crate::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
+use crate::protocol::{ErrorCode, Uuid};
 
 /// Maximum size of an offset record in bytes, excluding its strings.
 const RECORD_OVERHEAD_BYTES: usize = 60;
 
 /// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;
+
+/// First TxnOffsetCommit version that supports STALE_MEMBER_EPOCH and GROUP_ID_NOT_FOUND (KIP-1319).
+const MEMBER_EPOCH_TRANSACTION_VERSION: i16 = 6;
+
+/// Returns the id of the topic `name`. `requested_id` is the id that the client gave, or zero if it gave the name.
+///
+/// The handler has checked the topic, but the topic may have been deleted or replaced since.
+fn current_topic_id(topics: &Topics, name: &str, requested_id: Uuid) -> Result<Uuid, ErrorCode> {
+    let current = topics.get(name).map(|topic| topic.id);
+    match requested_id.is_zero() {
+        true => current.ok_or(ErrorCode::UnknownTopicOrPartition),
+        false => current.filter(|id| *id == requested_id).ok_or(ErrorCode::UnknownTopicId),
+    }
+}
 
 impl GroupCoordinator {
     pub(super) fn commit(
@@ -45,7 +59,11 @@ impl GroupCoordinator {
             }
             Some(Group::Consumer(group)) => {
                 let supports_epochs = version >= MEMBER_EPOCH_COMMIT_VERSION;
-                group.check_commit(member_id, instance_id, generation, false, supports_epochs)
+                let partitions = request.topics.iter().flat_map(|topic| {
+                    let id = current_topic_id(context.topics, &topic.name, topic.topic_id).ok();
+                    topic.partitions.iter().filter_map(move |requested| Some((id?, requested.partition_index)))
+                });
+                group.check_commit(member_id, instance_id, generation, false, supports_epochs, partitions)
             }
             Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
             None => self.create_simple_group(id, generation, version >= MEMBER_EPOCH_COMMIT_VERSION),
@@ -57,21 +75,25 @@ impl GroupCoordinator {
             (request.retention_time_ms >= 0).then(|| context.wall_clock_ms.saturating_add(request.retention_time_ms));
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
-            let topic_id = context.topics.get(&topic.name).map(|topic| topic.id);
+            let topic_id = current_topic_id(context.topics, &topic.name, topic.topic_id);
             let partitions = topic.partitions.iter().map(|requested| {
-                let committed = CommittedOffset {
-                    topic_id,
+                let committed = topic_id.map(|topic_id| CommittedOffset {
+                    topic_id: Some(topic_id),
                     offset: requested.committed_offset,
                     leader_epoch: requested.committed_leader_epoch,
                     metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
                     commit_timestamp: context.wall_clock_ms,
                     expire_timestamp,
-                };
+                });
                 let to = (context.max_record_bytes, &mut *step);
                 let error = self.commit_one(id, &topic.name, requested.partition_index, committed, None, to);
                 OffsetCommitResponsePartition { partition_index: requested.partition_index, error_code: error.code() }
             });
-            topics.push(OffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
+            topics.push(OffsetCommitResponseTopic {
+                partitions: partitions.collect(),
+                name: topic.name.clone(),
+                topic_id: topic.topic_id,
+            });
         }
         self.remove_if_unused(id);
         GroupReply::Commit(OffsetCommitResponse { topics, ..Default::default() }).into()
@@ -99,14 +121,14 @@ impl GroupCoordinator {
         id: &str,
         topic: &str,
         partition: i32,
-        committed: CommittedOffset,
+        committed: Result<CommittedOffset, ErrorCode>,
         producer: Option<Producer>,
         (max_record_bytes, step): (usize, &mut Step),
     ) -> ErrorCode {
-        // The topic may have been deleted after the caller checked it.
-        if committed.topic_id.is_none() {
-            return ErrorCode::UnknownTopicOrPartition;
-        }
+        let committed = match committed {
+            Ok(committed) => committed,
+            Err(error) => return error,
+        };
         // Kafka counts UTF-16 code units, although the config's name says bytes.
         let max_len = self.config.max_metadata_len;
         if committed.metadata.len() > max_len && committed.metadata.encode_utf16().count() > max_len {
@@ -124,21 +146,29 @@ impl GroupCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         request: &TxnOffsetCommitRequest<'static>,
+        version: i16,
     ) -> Reply {
         let id = &*request.group_id;
         let (generation, member_id) = (request.generation_id, &*request.member_id);
         let instance_id = request.group_instance_id.as_deref();
+        let supports_epochs = version >= MEMBER_EPOCH_TRANSACTION_VERSION;
         let checked = match self.groups.get_mut(id) {
             Some(Group::Classic(group)) => group.check_commit(member_id, instance_id, generation, true),
-            // Producers only understand ILLEGAL_GENERATION, on which they abort the transaction and continue.
             Some(Group::Consumer(group)) => {
-                group.check_commit(member_id, instance_id, generation, true, true).map_err(|error| match error {
-                    ErrorCode::StaleMemberEpoch => ErrorCode::IllegalGeneration,
-                    error => error,
+                let partitions = request.topics.iter().flat_map(|topic| {
+                    let id = current_topic_id(context.topics, &topic.name, topic.topic_id).ok();
+                    topic.partitions.iter().filter_map(move |requested| Some((id?, requested.partition_index)))
+                });
+                group.check_commit(member_id, instance_id, generation, true, true, partitions).map_err(|error| {
+                    match error {
+                        // Older producers only understand ILLEGAL_GENERATION, on which they abort and continue.
+                        ErrorCode::StaleMemberEpoch if !supports_epochs => ErrorCode::IllegalGeneration,
+                        error => error,
+                    }
                 })
             }
             Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
-            None => self.create_simple_group(id, generation, false),
+            None => self.create_simple_group(id, generation, supports_epochs),
         };
         if let Err(error) = checked {
             return error.into();
@@ -147,16 +177,16 @@ impl GroupCoordinator {
         step.producer = Some(producer);
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
-            let topic_id = context.topics.get(&topic.name).map(|topic| topic.id);
+            let topic_id = current_topic_id(context.topics, &topic.name, topic.topic_id);
             let partitions = topic.partitions.iter().map(|requested| {
-                let committed = CommittedOffset {
-                    topic_id,
+                let committed = topic_id.map(|topic_id| CommittedOffset {
+                    topic_id: Some(topic_id),
                     offset: requested.committed_offset,
                     leader_epoch: requested.committed_leader_epoch,
                     metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
                     commit_timestamp: context.wall_clock_ms,
                     expire_timestamp: None,
-                };
+                });
                 let to = (context.max_record_bytes, &mut *step);
                 let error = self.commit_one(id, &topic.name, requested.partition_index, committed, Some(producer), to);
                 TxnOffsetCommitResponsePartition {
@@ -164,7 +194,11 @@ impl GroupCoordinator {
                     error_code: error.code(),
                 }
             });
-            topics.push(TxnOffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
+            topics.push(TxnOffsetCommitResponseTopic {
+                partitions: partitions.collect(),
+                name: topic.name.clone(),
+                topic_id: topic.topic_id,
+            });
         }
         self.remove_if_unused(id);
         GroupReply::CommitInTransaction(TxnOffsetCommitResponse { topics, ..Default::default() }).into()
@@ -172,6 +206,7 @@ impl GroupCoordinator {
 
     pub(super) fn fetch(
         &self,
+        known: &Topics,
         request: &OffsetFetchRequestGroup<'static>,
         stable: bool,
         mut bytes_left: usize,
@@ -186,13 +221,17 @@ impl GroupCoordinator {
             Some(topics) => topics
                 .iter()
                 .map(|topic| {
-                    self.fetch_topic(id, &topic.name, topic.partition_indexes.iter().copied(), stable, &mut bytes_left)
+                    let partitions = topic.partition_indexes.iter().copied();
+                    self.fetch_topic(id, (&topic.name, topic.topic_id), partitions, stable, &mut bytes_left)
                 })
                 .collect(),
             None => self
                 .offsets
                 .partitions(id)
-                .map(|(topic, partitions)| self.fetch_topic(id, topic, partitions, stable, &mut bytes_left))
+                .map(|(topic, partitions)| {
+                    let topic_id = known.get(topic).map_or(Uuid::ZERO, |topic| topic.id);
+                    self.fetch_topic(id, (topic, topic_id), partitions, stable, &mut bytes_left)
+                })
                 .collect(),
         };
         let Some(topics) = topics else { return ErrorCode::InvalidRequest.into() };
@@ -203,10 +242,12 @@ impl GroupCoordinator {
 
     /// Builds one topic's entry in an OffsetFetch response. Subtracts its size from `bytes_left`, the space remaining
     /// in the response. Returns `None` if the entry does not fit.
+    ///
+    /// Unless `topic_id` is zero, an offset that was committed for another topic of the same name counts as absent.
     fn fetch_topic(
         &self,
         group: &str,
-        topic: &str,
+        (topic, topic_id): (&str, Uuid),
         partitions: impl Iterator<Item = i32>,
         stable: bool,
         bytes_left: &mut usize,
@@ -222,6 +263,11 @@ impl GroupCoordinator {
             match self.offsets.fetch(group, topic, partition_index, stable) {
                 FetchedOffset::Absent => no_offset(ErrorCode::None),
                 FetchedOffset::Unstable => no_offset(ErrorCode::UnstableOffsetCommit),
+                FetchedOffset::Committed(committed)
+                    if !topic_id.is_zero() && committed.topic_id.is_some_and(|id| id != topic_id) =>
+                {
+                    no_offset(ErrorCode::None)
+                }
                 FetchedOffset::Committed(committed) => OffsetFetchResponsePartitions {
                     partition_index,
                     committed_offset: committed.offset,
@@ -237,7 +283,7 @@ impl GroupCoordinator {
             Some(entry)
         });
         let partitions = partitions.collect::<Option<Vec<_>>>()?;
-        Some(OffsetFetchResponseTopics { name: topic.to_owned().into(), partitions })
+        Some(OffsetFetchResponseTopics { name: topic.to_owned().into(), topic_id, partitions })
     }
 
     pub(super) fn delete_offsets(&mut self, step: &mut Step, request: &OffsetDeleteRequest<'static>) -> Reply {

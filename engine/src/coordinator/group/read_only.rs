@@ -40,7 +40,7 @@ impl GroupRequest {
             GroupRequest::ConsumerHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => WriteScope::Group(&request.group_id),
             GroupRequest::Commit { .. }
-            | GroupRequest::CommitInTransaction(_)
+            | GroupRequest::CommitInTransaction { .. }
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::Delete(_)
             | GroupRequest::Share(_) => WriteScope::Unrestricted,

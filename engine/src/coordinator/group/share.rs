@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::assignor::Assignment;
 use super::consumer::GroupError;
+use super::interval::AssignmentTimer;
 use super::{Client, GroupContext};
 use crate::coordinator::Topics;
 use crate::protocol::messages::share_group_describe::{
@@ -75,6 +76,7 @@ pub(crate) struct ShareGroup {
     hash: i64,
     members: BTreeMap<String, Member>,
     assignment_epoch: i32,
+    assignment_timer: AssignmentTimer,
     targets: BTreeMap<String, Assignment>,
     /// The partitions for which the share coordinator stores this group's delivery state. `None` if the group has never
     /// recorded any.
@@ -182,7 +184,13 @@ impl ShareGroup {
         if is_new || after != before.metadata {
             self.change(cx, Change::Member(id.to_owned(), after));
         }
-        self.update_epoch_and_targets(cx, subscription_changed || awaits);
+        let may_assign = self.may_assign(cx, id);
+        // An assignment that is waiting for the interval to pass needs no further epoch.
+        let is_delayed = self.epoch > self.assignment_epoch && !may_assign;
+        self.update_epoch(cx, subscription_changed || awaits && !is_delayed);
+        if self.epoch > self.assignment_epoch && may_assign {
+            self.assign(cx);
+        }
         self.reconcile(cx, id);
         let deadline = cx.context.now_ms + self.session_timeout_ms(cx);
         let interval_ms = cx.context.topics.numeric_group_config(&self.id, "share.heartbeat.interval.ms");
@@ -244,8 +252,8 @@ impl ShareGroup {
     }
 
     /// Bumps the group epoch if the metadata of the subscribed topics has changed, or if the caller forces it with
-    /// `changed`. Then recomputes the target assignment if it is older than the group epoch.
-    fn update_epoch_and_targets(&mut self, cx: &mut GroupContext<'_, '_>, changed: bool) {
+    /// `changed`.
+    fn update_epoch(&mut self, cx: &mut GroupContext<'_, '_>, changed: bool) {
         if changed || self.topics_changed {
             self.topics_changed = false;
             let hash = self.compute_hash(cx.context.topics);
@@ -253,9 +261,16 @@ impl ShareGroup {
                 self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
             }
         }
-        if self.epoch > self.assignment_epoch {
-            self.assign(cx);
-        }
+    }
+
+    /// Returns true if the heartbeat of member `id` may compute a target assignment now (KIP-1263). A member does not
+    /// wait for the assignment interval if its target has a topic to which it no longer subscribes.
+    fn may_assign(&self, cx: &GroupContext<'_, '_>, id: &str) -> bool {
+        let topics = cx.context.topics;
+        let own_ms = topics.numeric_group_config(&self.id, "share.assignment.interval.ms");
+        let is_unwanted = |name: &str| !self.members[id].metadata.subscribed.contains(name);
+        self.assignment_timer.has_expired(cx.context.now_ms, own_ms.unwrap_or(topics.assignment_intervals.share_ms))
+            || self.targets.get(id).into_iter().flatten().filter_map(|(id, _)| topics.name(*id)).any(is_unwanted)
     }
 
     fn assign(&mut self, cx: &mut GroupContext<'_, '_>) {
@@ -275,6 +290,7 @@ impl ShareGroup {
             }
         }
         self.change(cx, Change::TargetEpoch(self.epoch));
+        self.assignment_timer.restart(cx.context.now_ms);
     }
 
     fn reconcile(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {

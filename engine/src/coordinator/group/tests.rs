@@ -27,6 +27,7 @@ pub(in crate::coordinator::group) struct Harness {
     bits: u64,
     last_ticket: Ticket,
     topics: Topics,
+    version: crate::version::Version,
     pub(in crate::coordinator::group) has_space: bool,
     pub(in crate::coordinator::group) clock_is_suspect: bool,
     pub(in crate::coordinator::group) max_record_bytes: usize,
@@ -49,6 +50,7 @@ impl Harness {
             bits: 1,
             last_ticket: 0,
             topics: Topics::new([topic("t", 1, 6), topic("u", 2, 3)]),
+            version: crate::version::Version::LATEST,
             has_space: true,
             clock_is_suspect: false,
             max_record_bytes: 1 << 20,
@@ -73,7 +75,7 @@ impl Harness {
             now_ms: self.now_ms,
             wall_clock_ms: self.now_ms as i64 + 1_700_000_000_000,
             clock_is_suspect: self.clock_is_suspect,
-            version: crate::version::Version::LATEST,
+            version: self.version,
             topics: &self.topics,
             has_space: self.has_space,
             max_record_bytes: self.max_record_bytes,
@@ -167,6 +169,7 @@ impl Harness {
         let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
             partition_indexes: vec![0],
+            ..Default::default()
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
@@ -185,6 +188,7 @@ impl Harness {
         let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
             partition_indexes: vec![0; times],
+            ..Default::default()
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
@@ -237,7 +241,7 @@ pub(in crate::coordinator::group) fn commit_request(
         group_id: group.to_owned().into(),
         generation_id_or_member_epoch: generation,
         member_id: member.to_owned().into(),
-        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
+        topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition], ..Default::default() }],
         ..Default::default()
     }
 }

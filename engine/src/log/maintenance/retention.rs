@@ -83,6 +83,23 @@ impl Log {
         self.is_roll_requested
     }
 
+    /// Returns the segments that are due for upload at `now_ms`, newest first. They are sealed, end by
+    /// [`Log::uploadable_end`], and the newest has passed the topic's copy lag (TS8).
+    pub(crate) fn uploadable_segments(&self, now_ms: i64) -> impl Iterator<Item = &Segment> {
+        let copy_lag = self.config().tiering.filter(|tiering| !tiering.is_copy_disabled).map(|it| it.copy_lag);
+        let (start, end) = (self.upload_start(), if copy_lag.is_some() { self.uploadable_end() } else { 0 });
+        let mut bytes = self.undrained_bytes() as u64;
+        let waiting = self.segments().iter().rev().take_while(move |it| copy_lag.is_some() && it.end_offset > start);
+        waiting.skip_while(move |segment| {
+            bytes += segment.size;
+            let Segment { size, max_timestamp, end_offset, received_s, .. } = **segment;
+            let unit =
+                RetentionUnit { bytes: size, received_ms: i64::from(received_s) * 1000, max_timestamp, end_offset };
+            let has_passed = |lag: Retention| lag.allows_deleting(&unit, bytes, Some(now_ms));
+            !(segment.sealed && end_offset <= end && copy_lag.is_some_and(has_passed))
+        })
+    }
+
     /// Returns true if the next drain would seal a segment that can then be uploaded.
     pub(crate) fn is_drain_due_for_upload(&self) -> bool {
         self.is_roll_requested || self.would_drain_seal()
@@ -213,7 +230,7 @@ pub(crate) async fn backfill_receive_times(io: &Io, log: &SharedLog) -> io::Resu
 mod tests {
     use super::*;
     use crate::log::PartitionId;
-    use crate::log::partition::config::LogConfig;
+    use crate::log::partition::config::{LogConfig, TieringConfig};
     use crate::log::recovery::log_checkpoint::LogCheckpoint;
     use crate::protocol::Uuid;
 
@@ -262,6 +279,31 @@ mod tests {
         {
             let mut log = log(&[10, 20, 30], Retention { bytes, ..Retention::UNLIMITED });
             assert_eq!(log.retention_start_offset(None), start, "retention.bytes={bytes} on a log of 300 bytes");
+        }
+    }
+
+    #[test]
+    fn upload_waits_for_either_copy_lag() {
+        for (ms, bytes, now_ms, end) in [
+            (-1, 0, 0, 30),
+            (10_000, -1, 20_000, 0),
+            (10_000, -1, 20_001, 10),
+            (10_000, -1, 99_000, 30),
+            (-1, 200, 99_000, 20),
+            (-1, 201, 99_000, 10),
+            (10_000, 300, 30_001, 20),
+            (-1, -1, 99_000, 0),
+        ] {
+            let mut log = log(&[10, 20, 30, 40], Retention::UNLIMITED);
+            let copy_lag = Retention { ms, bytes, by_record_time: false };
+            let tiering = TieringConfig { local_retention: Retention::UNLIMITED, copy_lag, is_copy_disabled: false };
+            log.configure(LogConfig { tiering: Some(tiering), ..LogConfig::default() });
+            let due: Vec<i64> = log.uploadable_segments(now_ms).map(|segment| segment.end_offset).collect();
+            assert_eq!(
+                due,
+                Vec::from_iter([30, 20, 10].into_iter().filter(|it| *it <= end)),
+                "{copy_lag:?} at {now_ms}"
+            );
         }
     }
 

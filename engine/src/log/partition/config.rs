@@ -24,6 +24,9 @@ pub(crate) struct LogConfig {
 pub(crate) struct TieringConfig {
     /// The limits beyond which uploaded segments leave the local disk.
     pub local_retention: Retention,
+    /// The limits beyond which a sealed segment is uploaded (KIP-1241): its age since receipt, and the bytes of newer
+    /// records. With a size of 0, every sealed segment is due.
+    pub copy_lag: Retention,
     /// True if no more segments are uploaded (`remote.log.copy.disable`).
     pub is_copy_disabled: bool,
 }

@@ -1,11 +1,10 @@
 //! A log's relation to its remote tier.
 //!
-//! In this module's terms, [`Log::log_start_offset`] is the *local start*: storage and replication know no other. Clients
-//! see the [earliest offset](Log::earliest_offset), which is lower while the remote tier has the records in between.
-//! Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
+//! In this module's terms, [`Log::log_start_offset`] is the *local start*: storage and replication know no other.
+//! Clients see the [earliest offset](Log::earliest_offset), which is lower while the remote tier has the records in
+//! between. Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
 
 use super::Log;
-use crate::log::segment::Segment;
 
 /// The offsets of a partition's remote tier, as the applied metadata has them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,19 +82,6 @@ impl Log {
         self.last_stable_offset()
     }
 
-    /// Returns the sealed segments that could be uploaded now, newest first.
-    pub(crate) fn uploadable_segments(&self) -> impl Iterator<Item = &Segment> {
-        let is_copied = self.config.tiering.is_some_and(|tiering| !tiering.is_copy_disabled);
-        let (start, end) = (self.upload_start(), if is_copied { self.uploadable_end() } else { 0 });
-        let waiting = self.segments.iter().rev().take_while(move |segment| is_copied && segment.end_offset > start);
-        waiting.filter(move |segment| segment.sealed && segment.end_offset <= end)
-    }
-
-    /// Returns the size of the [uploadable segments](Log::uploadable_segments).
-    pub(crate) fn uploadable_bytes(&self) -> u64 {
-        self.uploadable_segments().map(|segment| segment.size).sum()
-    }
-
     /// Returns the size of the records that only the local tier has. A segment that is partly uploaded does not count,
     /// so that retention counts no byte twice.
     pub(crate) fn local_only_bytes(&self) -> u64 {
@@ -111,8 +97,8 @@ impl Log {
         self.is_tiered() && undrained > 0 && active() + undrained > self.config.segment_bytes
     }
 
-    /// Returns why this log may not be led, if it does not continue the remote tier. `unclean_epoch` is the leader epoch
-    /// of the last unclean election.
+    /// Returns why this log may not be led, if it does not continue the remote tier. `unclean_epoch` is the leader
+    /// epoch of the last unclean election.
     pub(crate) fn remote_conflict(&self, unclean_epoch: i32) -> Option<RemoteConflict> {
         self.conflict_with(self.remote(), unclean_epoch)
     }

@@ -111,8 +111,10 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("delete.topic.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("fetch.max.bytes", T::Int, Some("57671680"), V::AtLeast(1_024), Fixed),
     def("fetch.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
+    def("group.consumer.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
     def("group.consumer.assignors", T::List, Some("uniform,range"), V::OneOf(&["uniform", "range"]), Fixed),
     def("group.consumer.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
+    def("group.consumer.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
     def("group.consumer.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
     def("group.consumer.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
     def("group.consumer.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
@@ -123,6 +125,7 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
         V::OneOfAnyCase(&["DISABLED", "DOWNGRADE", "UPGRADE", "BIDIRECTIONAL"]),
         Fixed,
     ),
+    def("group.consumer.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
     def("group.consumer.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     def("group.consumer.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     def("group.consumer.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
@@ -139,9 +142,11 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("group.max.session.timeout.ms", T::Int, Some("1800000"), V::Any, Fixed),
     def("group.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
     def("group.min.session.timeout.ms", T::Int, Some("6000"), V::Any, Fixed),
+    def("group.share.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
     def("group.share.assignors", T::List, Some("simple"), V::OneOf(&["simple"]), Fixed),
     def("group.share.delivery.count.limit", T::Int, Some("5"), V::Between(2, 10), Fixed),
     def("group.share.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
+    def("group.share.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
     def("group.share.max.delivery.count.limit", T::Int, Some("10"), V::Between(5, 25), Fixed),
     def("group.share.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
     def("group.share.max.partition.max.record.locks", T::Int, Some("4000"), V::Between(2_000, 10_000), Fixed),
@@ -149,6 +154,7 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("group.share.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
     def("group.share.max.share.sessions", T::Int, Some("2000"), V::AtLeast(1), Fixed),
     def("group.share.max.size", T::Int, Some("200"), V::Between(1, 1_000), Fixed),
+    def("group.share.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
     def("group.share.min.delivery.count.limit", T::Int, Some("2"), V::Between(2, 5), Fixed),
     def("group.share.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     def("group.share.min.partition.max.record.locks", T::Int, Some("100"), V::Between(100, 2_000), Fixed),
@@ -157,11 +163,14 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("group.share.partition.max.record.locks", T::Int, Some("2000"), V::Between(100, 10_000), Fixed),
     def("group.share.record.lock.duration.ms", T::Int, Some("30000"), V::Between(1_000, 3_600_000), Fixed),
     def("group.share.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
+    def("group.streams.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
     def("group.streams.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
+    def("group.streams.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
     def("group.streams.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
     def("group.streams.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
     def("group.streams.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
     def("group.streams.max.standby.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
+    def("group.streams.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
     def("group.streams.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     def("group.streams.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     def("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
@@ -206,6 +215,8 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
         Dynamic,
     ),
     def("log.preallocate", T::Boolean, Some("false"), V::Any, Dynamic),
+    def("log.remote.copy.lag.bytes", T::Long, Some("-1"), V::AtLeast(-1), Dynamic),
+    def("log.remote.copy.lag.ms", T::Long, Some("0"), V::AtLeast(-1), Dynamic),
     def("log.retention.bytes", T::Long, Some("-1"), V::Any, Dynamic),
     def("log.retention.check.interval.ms", T::Long, Some("300000"), V::AtLeast(1), Fixed),
     def("log.retention.hours", T::Int, Some("168"), V::Any, Fixed),
@@ -221,6 +232,7 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("max.connections", T::Int, Some("2147483647"), V::AtLeast(1), Dynamic),
     def("max.connections.per.ip", T::Int, Some("2147483647"), V::AtLeast(0), Dynamic),
     def("max.connections.per.ip.overrides", T::String, Some(""), V::Any, Dynamic),
+    def("max.decompressed.message.bytes", T::Int, Some("2147483639"), V::Between(1, 2_147_483_639), Dynamic),
     def("max.incremental.fetch.session.cache.slots", T::Int, Some("1000"), V::AtLeast(0), Fixed),
     def("max.request.partition.size.limit", T::Int, Some("2000"), V::AtLeast(1), Fixed),
     def("message.max.bytes", T::Int, Some("1048588"), V::AtLeast(0), Dynamic),
@@ -507,6 +519,12 @@ const ORDERED_PAIRS: &[(&str, &str)] = &[
     ("group.streams.min.session.timeout.ms", "group.streams.session.timeout.ms"),
     ("group.streams.session.timeout.ms", "group.streams.max.session.timeout.ms"),
     ("group.streams.num.standby.replicas", "group.streams.max.standby.replicas"),
+    ("group.consumer.min.assignment.interval.ms", "group.consumer.assignment.interval.ms"),
+    ("group.consumer.assignment.interval.ms", "group.consumer.max.assignment.interval.ms"),
+    ("group.share.min.assignment.interval.ms", "group.share.assignment.interval.ms"),
+    ("group.share.assignment.interval.ms", "group.share.max.assignment.interval.ms"),
+    ("group.streams.min.assignment.interval.ms", "group.streams.assignment.interval.ms"),
+    ("group.streams.assignment.interval.ms", "group.streams.max.assignment.interval.ms"),
 ];
 
 /// Pairs of configs in which the first must be less than the second.
@@ -529,11 +547,7 @@ const REQUIRED_ELEMENTS: &[(&str, Option<&str>)] = &[
 fn check_consistency(values: &BrokerValues<'_>) -> Result<(), String> {
     check_retention(values)?;
     check_addresses(values)?;
-    for (low, high) in ORDERED_PAIRS {
-        if values.number(low) > values.number(high) {
-            return Err(format!("{high} must be greater than or equal to {low}"));
-        }
-    }
+    check_bounds(values)?;
     for (low, high) in STRICTLY_ORDERED_PAIRS {
         if values.number(low) >= values.number(high) {
             return Err(format!("{low} must be less than {high}"));
@@ -548,6 +562,17 @@ fn check_consistency(values: &BrokerValues<'_>) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Checks that each config lies between the configs that set its minimum and maximum.
+///
+/// # Errors
+/// Returns the error message for the client.
+pub(crate) fn check_bounds(values: &BrokerValues<'_>) -> Result<(), String> {
+    match ORDERED_PAIRS.iter().find(|(low, high)| values.number(low) > values.number(high)) {
+        Some((low, high)) => Err(format!("{high} must be greater than or equal to {low}")),
+        None => Ok(()),
+    }
 }
 
 /// Rejects a retention time of 0, as `KafkaConfig.validateValues` does. An operator who meant "unlimited" would lose

@@ -55,6 +55,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "The time after which a client must reauthenticate. Otherwise its next request closes the \
          connection. 0 disables the limit.",
     ),
+    (
+        "consumer.assignment.interval.ms",
+        "The minimum time between two target assignments of this consumer group. 0 assigns after every change.",
+    ),
     ("consumer.heartbeat.interval.ms", "The heartbeat interval for members of this consumer group."),
     (
         "consumer.session.timeout.ms",
@@ -111,8 +115,16 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "The replicas whose catch-up is limited by their broker's follower.replication.throttled.rate, as a \
          list of partition:broker or '*'.",
     ),
+    (
+        "group.consumer.assignment.interval.ms",
+        "The default minimum time between two target assignments of a consumer group.",
+    ),
     ("group.consumer.assignors", "The broker-side assignors available to consumer groups. The first is the default."),
     ("group.consumer.heartbeat.interval.ms", "The default heartbeat interval for members of consumer groups."),
+    (
+        "group.consumer.max.assignment.interval.ms",
+        "The maximum assignment interval that can be configured for a consumer group.",
+    ),
     (
         "group.consumer.max.heartbeat.interval.ms",
         "The maximum heartbeat interval that can be configured for a consumer group.",
@@ -125,6 +137,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     (
         "group.consumer.migration.policy",
         "Whether groups may be converted between the classic and the consumer protocol, and in which direction.",
+    ),
+    (
+        "group.consumer.min.assignment.interval.ms",
+        "The minimum assignment interval that can be configured for a consumer group.",
     ),
     (
         "group.consumer.min.heartbeat.interval.ms",
@@ -150,11 +166,16 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.max.session.timeout.ms", "The maximum session timeout that a member of a classic group may request."),
     ("group.max.size", "The maximum number of members in a classic group."),
     ("group.min.session.timeout.ms", "The minimum session timeout that a member of a classic group may request."),
+    ("group.share.assignment.interval.ms", "The default minimum time between two target assignments of a share group."),
     (
         "group.share.delivery.count.limit",
         "The default limit on delivery attempts for a record in a share group, after which the record is archived.",
     ),
     ("group.share.heartbeat.interval.ms", "The default heartbeat interval for members of share groups."),
+    (
+        "group.share.max.assignment.interval.ms",
+        "The maximum assignment interval that can be configured for a share group.",
+    ),
     (
         "group.share.max.delivery.count.limit",
         "The maximum delivery count limit that can be configured for a share group.",
@@ -174,6 +195,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.share.max.session.timeout.ms", "The maximum session timeout that can be configured for a share group."),
     ("group.share.max.share.sessions", "The maximum number of share sessions that the broker keeps."),
     ("group.share.max.size", "The maximum number of members in a share group."),
+    (
+        "group.share.min.assignment.interval.ms",
+        "The minimum assignment interval that can be configured for a share group.",
+    ),
     (
         "group.share.min.delivery.count.limit",
         "The minimum delivery count limit that can be configured for a share group.",
@@ -201,14 +226,26 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "The default time that a share group member may go without a heartbeat before it is removed.",
     ),
     (
+        "group.streams.assignment.interval.ms",
+        "The default assignment interval reported in the configs of streams groups.",
+    ),
+    (
         "group.streams.heartbeat.interval.ms",
         "The default heartbeat interval reported in the configs of streams groups.",
+    ),
+    (
+        "group.streams.max.assignment.interval.ms",
+        "The maximum assignment interval that can be configured for a streams group.",
     ),
     (
         "group.streams.max.heartbeat.interval.ms",
         "The maximum heartbeat interval that can be configured for a streams group.",
     ),
     ("group.streams.max.session.timeout.ms", "The maximum session timeout that can be configured for a streams group."),
+    (
+        "group.streams.min.assignment.interval.ms",
+        "The minimum assignment interval that can be configured for a streams group.",
+    ),
     (
         "group.streams.min.heartbeat.interval.ms",
         "The minimum heartbeat interval that can be configured for a streams group.",
@@ -300,6 +337,8 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "Whether records carry the producer's timestamp (CreateTime) or the broker's (LogAppendTime). The \
          default for the topic config message.timestamp.type.",
     ),
+    ("log.remote.copy.lag.bytes", "The default for the topic config remote.copy.lag.bytes."),
+    ("log.remote.copy.lag.ms", "The default for the topic config remote.copy.lag.ms."),
     (
         "log.retention.bytes",
         "The number of bytes retained per partition. The default for the topic config retention.bytes.",
@@ -339,6 +378,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     (
         "max.connections.per.ip.overrides",
         "Overrides of max.connections.per.ip for individual IP addresses, as a list of ADDRESS:NUMBER.",
+    ),
+    (
+        "max.decompressed.message.bytes",
+        "The maximum size of one record of a compressed batch after decompression, checked when it is produced.",
     ),
     (
         "max.incremental.fetch.session.cache.slots",
@@ -386,6 +429,16 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     (
         "remote.backup.interval.ms",
         "The interval at which changed metadata and group offsets are saved in the remote store.",
+    ),
+    (
+        "remote.copy.lag.bytes",
+        "The bytes of newer records after which a sealed segment is uploaded, unless remote.copy.lag.ms passes first. \
+         0 uploads at once, and -1 means local.retention.bytes.",
+    ),
+    (
+        "remote.copy.lag.ms",
+        "The age at which a sealed segment is uploaded, unless remote.copy.lag.bytes is reached first. 0 uploads at \
+         once, and -1 means local.retention.ms.",
     ),
     (
         "remote.fetch.max.wait.ms",
@@ -494,6 +547,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "server.max.startup.time.ms",
         "How long a node may take to join its cluster and recover its logs before it exits. If unset, there is no \
          limit.",
+    ),
+    (
+        "share.assignment.interval.ms",
+        "The minimum time between two target assignments of this share group. 0 assigns after every change.",
     ),
     (
         "share.auto.offset.reset",
@@ -634,6 +691,7 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
         "The purge interval of the DeleteRecords purgatory, in requests.",
     ),
     ("errors.deadletterqueue.auto.create.topics.enable", "Whether missing dead-letter topics are created."),
+    ("errors.deadletterqueue.group.enable", "Whether share groups may use this topic as a dead-letter queue."),
     ("errors.deadletterqueue.topic.name.prefix", "The required prefix of the names of dead-letter topics."),
     ("fetch.purgatory.purge.interval.requests", "The purge interval of the Fetch purgatory, in requests."),
     ("file.delete.delay.ms", "The delay before a deleted segment's file is removed from disk."),
@@ -771,6 +829,10 @@ pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("ssl.secure.random.implementation", "The random number generator implementation for TLS."),
     ("ssl.trustmanager.algorithm", "The algorithm of the Java TLS trust manager."),
     ("streams.acceptable.recovery.lag", "The lag up to which a task of this streams group counts as caught up."),
+    (
+        "streams.assignment.interval.ms",
+        "The minimum time between two target assignments of this streams group. 0 assigns after every change.",
+    ),
     ("streams.assignor.offload.enable", "Whether a separate thread assigns the tasks of this streams group."),
     ("streams.heartbeat.interval.ms", "The heartbeat interval for members of this streams group."),
     ("streams.num.standby.replicas", "The number of standby replicas per task in this streams group."),

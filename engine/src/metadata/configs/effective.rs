@@ -32,6 +32,8 @@ pub(crate) struct TopicConfig {
     pub message_timestamp_after_max_ms: i64,
     /// The maximum size of a record batch, including its header.
     pub max_message_bytes: i32,
+    /// The maximum size of one record of a compressed batch after decompression.
+    pub max_decompressed_message_bytes: i32,
     /// The size at which a segment is rolled.
     pub segment_bytes: i32,
     /// The index size at which a segment is rolled.
@@ -66,6 +68,10 @@ pub(crate) struct TopicConfig {
     pub local_retention_ms: i64,
     /// `local.retention.bytes`; -2 means `retention_bytes`.
     pub local_retention_bytes: i64,
+    /// `remote.copy.lag.ms`; -1 means the local retention time.
+    pub remote_copy_lag_ms: i64,
+    /// `remote.copy.lag.bytes`; -1 means the local retention size.
+    pub remote_copy_lag_bytes: i64,
 }
 
 impl TopicConfig {
@@ -91,6 +97,7 @@ impl TopicConfig {
             message_timestamp_before_max_ms: values.long("message.timestamp.before.max.ms"),
             message_timestamp_after_max_ms: values.long("message.timestamp.after.max.ms"),
             max_message_bytes: values.int("max.message.bytes").min(max_bytes),
+            max_decompressed_message_bytes: values.int("max.decompressed.message.bytes"),
             segment_bytes: match values.int("internal.segment.bytes") {
                 ..=0 => values.int("segment.bytes"),
                 bytes => bytes,
@@ -111,6 +118,8 @@ impl TopicConfig {
             remote_delete_on_disable: values.text("remote.log.delete.on.disable").trim().eq_ignore_ascii_case("true"),
             local_retention_ms: values.long("local.retention.ms"),
             local_retention_bytes: values.long("local.retention.bytes"),
+            remote_copy_lag_ms: values.long("remote.copy.lag.ms"),
+            remote_copy_lag_bytes: values.long("remote.copy.lag.bytes"),
         }
     }
 }

@@ -66,6 +66,17 @@ const fn def(
 
 /// The configs of a group, sorted by name.
 pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
+    def(
+        "consumer.assignment.interval.ms",
+        T::Int,
+        "1000",
+        V::AtLeast(0),
+        Some([
+            "group.consumer.assignment.interval.ms",
+            "group.consumer.min.assignment.interval.ms",
+            "group.consumer.max.assignment.interval.ms",
+        ]),
+    ),
     def("consumer.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     def(
         "consumer.heartbeat.interval.ms",
@@ -87,6 +98,17 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
             "group.consumer.session.timeout.ms",
             "group.consumer.min.session.timeout.ms",
             "group.consumer.max.session.timeout.ms",
+        ]),
+    ),
+    def(
+        "share.assignment.interval.ms",
+        T::Int,
+        "1000",
+        V::AtLeast(0),
+        Some([
+            "group.share.assignment.interval.ms",
+            "group.share.min.assignment.interval.ms",
+            "group.share.max.assignment.interval.ms",
         ]),
     ),
     def("share.assignor.offload.enable", T::Boolean, "true", V::Any, None),
@@ -155,6 +177,17 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
         ]),
     ),
     def("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0), None),
+    def(
+        "streams.assignment.interval.ms",
+        T::Int,
+        "1000",
+        V::AtLeast(0),
+        Some([
+            "group.streams.assignment.interval.ms",
+            "group.streams.min.assignment.interval.ms",
+            "group.streams.max.assignment.interval.ms",
+        ]),
+    ),
     def("streams.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     def(
         "streams.heartbeat.interval.ms",

@@ -1,6 +1,6 @@
 //! Topic config definitions and validation.
 //!
-//! The table is that of Kafka 4.1's `LogConfig.java`, with Corelog's
+//! The table is that of Kafka 4.4's `LogConfig.java`, with Corelog's
 //! [`DURABILITY`] and [`RETENTION_TIME`]. Configs without an effect are stored and reported because tools set them (see
 //! `super::config_docs::IGNORED`).
 
@@ -74,6 +74,7 @@ pub(crate) const TOPIC_CONFIGS: &[TopicConfigDef] = &[
     def("compression.zstd.level", T::Int, "3", V::Between(-131_072, 22), from!["compression.zstd.level"]),
     def("delete.retention.ms", T::Long, "86400000", V::AtLeast(0), from!["log.cleaner.delete.retention.ms"]),
     def(DURABILITY, T::String, "flushed", V::OneOf(&["flushed", "relaxed"]), from![]),
+    def("errors.deadletterqueue.group.enable", T::Boolean, "false", V::Any, from![]),
     def("file.delete.delay.ms", T::Long, "60000", V::AtLeast(0), from!["log.segment.delete.delay.ms"]),
     def("flush.messages", T::Long, MAX, V::AtLeast(1), from!["log.flush.interval.messages"]),
     def("flush.ms", T::Long, MAX, V::AtLeast(0), from!["log.flush.interval.ms", "log.flush.scheduler.interval.ms"]),
@@ -84,6 +85,13 @@ pub(crate) const TOPIC_CONFIGS: &[TopicConfigDef] = &[
     def("local.retention.bytes", T::Long, "-2", V::AtLeast(-2), from!["log.local.retention.bytes"]),
     def("local.retention.ms", T::Long, "-2", V::AtLeast(-2), from!["log.local.retention.ms"]),
     def("max.compaction.lag.ms", T::Long, MAX, V::AtLeast(1), from!["log.cleaner.max.compaction.lag.ms"]),
+    def(
+        "max.decompressed.message.bytes",
+        T::Int,
+        "2147483639",
+        V::Between(1, 2_147_483_639),
+        from!["max.decompressed.message.bytes"],
+    ),
     def("max.message.bytes", T::Int, "1048588", V::AtLeast(0), from!["message.max.bytes"]),
     def(
         "message.timestamp.after.max.ms",
@@ -104,6 +112,8 @@ pub(crate) const TOPIC_CONFIGS: &[TopicConfigDef] = &[
     def("min.compaction.lag.ms", T::Long, "0", V::AtLeast(0), from!["log.cleaner.min.compaction.lag.ms"]),
     def("min.insync.replicas", T::Int, "1", V::AtLeast(1), from!["min.insync.replicas"]),
     def("preallocate", T::Boolean, "false", V::Any, from!["log.preallocate"]),
+    def("remote.copy.lag.bytes", T::Long, "-1", V::AtLeast(-1), from!["log.remote.copy.lag.bytes"]),
+    def("remote.copy.lag.ms", T::Long, "0", V::AtLeast(-1), from!["log.remote.copy.lag.ms"]),
     def("remote.log.copy.disable", T::Boolean, "false", V::Any, from![]),
     def("remote.log.delete.on.disable", T::Boolean, "false", V::Any, from![]),
     def("remote.storage.enable", T::Boolean, "false", V::Any, from![]),
@@ -182,7 +192,7 @@ mod tests {
 
     #[test]
     fn the_table_is_sorted_and_its_defaults_are_valid() {
-        assert_eq!(TOPIC_CONFIGS.len(), 34 + 2);
+        assert_eq!(TOPIC_CONFIGS.len(), 38 + 2);
         assert!(TOPIC_CONFIGS.is_sorted_by(|a, b| a.config.name < b.config.name));
         for def in TOPIC_CONFIGS {
             def.config

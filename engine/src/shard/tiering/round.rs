@@ -1,8 +1,8 @@
 //! The leader's work on one partition's remote tier: retention, the upload round and the sweep.
 //!
 //! Invariant: an object is deleted only if it was written for a commit that has been decided, and the manifest of that
-//! or a later commit does not name it (TS13). No later commit can name it then, so even a deposed leader's deletions are
-//! safe, and no clock is involved.
+//! or a later commit does not name it (TS13). No later commit can name it then, so even a deposed leader's deletions
+//! are safe, and no clock is involved.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -87,7 +87,12 @@ impl Leadership {
     pub(super) fn needs_round(&self) -> bool {
         let pointer = self.remote.pointer(self.id);
         let has_garbage = pointer.bytes > 0 && pointer.oldest.end <= self.next_start(&pointer);
-        self.log.borrow().is_tiered() && (has_garbage || self.log.borrow().uploadable_bytes() > 0)
+        self.log.borrow().is_tiered() && (has_garbage || self.uploadable_bytes() > 0)
+    }
+
+    /// Returns the size of the segments that are due for upload. A wrong clock can only move an upload in time.
+    pub(super) fn uploadable_bytes(&self) -> u64 {
+        self.log.borrow().uploadable_segments(self.context.io.wall_clock_ms()).map(|segment| segment.size).sum()
     }
 
     /// Returns true if retention may delete the oldest object. `now_ms` is `None` while the clock is not trusted.
@@ -184,16 +189,16 @@ impl Leadership {
         self.delete(dropped).await
     }
 
-    /// Returns the sealed segments below the last stable offset that are not wholly uploaded (TS8).
+    /// Returns the segments that are due for upload and not wholly uploaded (TS8).
     fn segments_to_upload(&self) -> Vec<Segment> {
         let (log, mut bytes) = (self.log.borrow(), 0);
-        let waiting =
-            log.segments().iter().filter(|it| it.end_offset > log.upload_start() && log.uploadable_bytes() > 0);
-        let stable = log.uploadable_end();
+        let newest = log.uploadable_segments(self.context.io.wall_clock_ms()).find(|segment| segment.size > 0);
+        let end = newest.map_or(0, |segment| segment.end_offset);
+        let waiting = log.segments().iter().filter(|it| it.end_offset > log.upload_start());
         let fits = |segment: &&Segment| {
             let has_space = bytes < MAX_ROUND_BYTES;
             bytes += segment.size;
-            has_space && segment.sealed && segment.end_offset <= stable
+            has_space && segment.sealed && segment.end_offset <= end
         };
         waiting.take_while(fits).take(MAX_ROUND_OBJECTS).copied().collect()
     }

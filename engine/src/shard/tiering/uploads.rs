@@ -46,8 +46,8 @@ struct Schedule {
     next_sweep: Instant,
     /// True once a sweep has succeeded. No round starts before that.
     is_swept: bool,
-    /// True if a round is due even without a segment to upload: to let a sweep delete the objects of an abandoned round,
-    /// or to write a raised log start offset into the manifest, where a restore finds it.
+    /// True if a round is due even without a segment to upload: to let a sweep delete the objects of an abandoned
+    /// round, or to write a raised log start offset into the manifest, where a restore finds it.
     needs_commit: bool,
     /// The pointer's start at the last pass.
     start: i64,
@@ -108,7 +108,7 @@ impl Uploader {
             for id in ids {
                 yield_budget.spend(1).await;
                 let Some(leadership) = self.leadership(id) else { continue };
-                for segment in leadership.log.borrow().uploadable_segments() {
+                for segment in leadership.log.borrow().uploadable_segments(io.wall_clock_ms()) {
                     lag_bytes += segment.size;
                     // A receive time of 0 is unknown.
                     oldest_s = if segment.received_s == 0 { oldest_s } else { oldest_s.min(segment.received_s) };
@@ -146,7 +146,7 @@ impl Uploader {
                 local_only_records: (log.log_end_offset() - log.upload_start()).max(0) as u64,
                 local_bytes: log.segments().iter().map(|it| it.size).sum::<u64>() + log.undrained_bytes() as u64,
                 remote_bytes: pointer.bytes,
-                lag_bytes: log.uploadable_bytes(),
+                lag_bytes: leadership.uploadable_bytes(),
                 is_frozen: pointer.is_frozen,
                 stall_reason: match pointer.is_frozen {
                     true => Some(FROZEN.to_owned()),
@@ -244,7 +244,7 @@ impl Uploader {
             );
         }
         let is_due = now >= schedule.next_job
-            || schedule.stall_reason.is_none() && log.borrow().uploadable_bytes() >= URGENT_BYTES;
+            || schedule.stall_reason.is_none() && leadership.uploadable_bytes() >= URGENT_BYTES;
         let has_work = || {
             now >= schedule.next_sweep
                 || is_tiered

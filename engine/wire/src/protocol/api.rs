@@ -1,7 +1,7 @@
 //! Kafka API keys, their supported versions, and their header versions.
 //!
-//! The table is generated from `api.schema`, and lists the APIs that an Apache Kafka 4.1 broker serves to clients. The
-//! server decides which of them to advertise.
+//! The table is generated from `api.schema`, and lists the APIs that an Apache Kafka 4.4 broker serves to clients,
+//! except those of streams groups. The server decides which of them to advertise.
 
 use std::ops::RangeInclusive;
 
@@ -106,8 +106,6 @@ mod tests {
 
     #[test]
     fn unstable_versions_are_off() {
-        assert_eq!(ApiKey::OffsetCommit.versions(), 2..=9);
-        assert_eq!(ApiKey::OffsetFetch.versions(), 1..=9);
         assert_eq!(ApiKey::InitProducerId.versions(), 0..=5);
     }
 

@@ -1,6 +1,6 @@
 //! Kafka's protocol error codes.
 //!
-//! The table matches Apache Kafka 4.1 (`Errors.java`). `retriable` marks the codes that the Java client retries
+//! The table matches Apache Kafka 4.4 (`Errors.java`). `retriable` marks the codes that the Java client retries
 //! automatically.
 
 use std::fmt;
@@ -18,10 +18,10 @@ macro_rules! error_codes {
         }
 
         impl ErrorCode {
-            /// Every code, from −1 to 133.
+            /// Every code, from −1 to 136.
             pub const ALL: &'static [ErrorCode] = &[$(ErrorCode::$variant,)*];
 
-            /// Returns the error with the numeric `code`, or `None` if Kafka 4.1 does not define it.
+            /// Returns the error with the numeric `code`, or `None` if Kafka 4.4 does not define it.
             pub fn from_code(code: i16) -> Option<ErrorCode> {
                 match code {
                     $($code => Some(ErrorCode::$variant),)*
@@ -184,6 +184,9 @@ error_codes! {
     131 StreamsInvalidTopologyEpoch STREAMS_INVALID_TOPOLOGY_EPOCH,
     132 StreamsTopologyFenced STREAMS_TOPOLOGY_FENCED,
     133 ShareSessionLimitReached SHARE_SESSION_LIMIT_REACHED retriable,
+    134 GroupDeletionFailed GROUP_DELETION_FAILED,
+    135 StreamsTopologyDescriptionUpdateFailed STREAMS_TOPOLOGY_DESCRIPTION_UPDATE_FAILED,
+    136 ControllerIdNotRegistered CONTROLLER_ID_NOT_REGISTERED,
 }
 
 impl ErrorCode {
@@ -215,13 +218,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_run_from_minus_one_to_133() {
+    fn codes_run_from_minus_one_to_136() {
         let codes: Vec<i16> = ErrorCode::ALL.iter().map(|e| e.code()).collect();
-        assert_eq!(codes, Vec::from_iter(-1..=133));
+        assert_eq!(codes, Vec::from_iter(-1..=136));
         for &error in ErrorCode::ALL {
             assert_eq!(ErrorCode::from_code(error.code()), Some(error));
         }
-        assert_eq!(ErrorCode::from_code(134), None);
+        assert_eq!(ErrorCode::from_code(137), None);
     }
 
     #[test]
@@ -230,7 +233,7 @@ mod tests {
         assert_eq!((moved.name(), moved.retriable()), ("NOT_LEADER_OR_FOLLOWER", true));
         let denied = ErrorCode::from_code(29).unwrap();
         assert_eq!((denied.name(), denied.retriable()), ("TOPIC_AUTHORIZATION_FAILED", false));
-        let last = ErrorCode::from_code(133).unwrap();
-        assert_eq!(last.to_string(), "SHARE_SESSION_LIMIT_REACHED");
+        let last = ErrorCode::from_code(136).unwrap();
+        assert_eq!(last.to_string(), "CONTROLLER_ID_NOT_REGISTERED");
     }
 }

@@ -1,4 +1,4 @@
-//! The Kafka wire protocol as of Apache Kafka 4.1: frames, headers and messages.
+//! The Kafka wire protocol as of Apache Kafka 4.4: frames, headers and messages.
 //!
 //! This layer does no I/O and keeps no state. Decoding uses memory proportional to its input, and borrows strings,
 //! bytes and records from it. Encoding does not copy record chunks. Neither message semantics nor the contents of

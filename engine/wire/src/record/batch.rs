@@ -338,7 +338,7 @@ impl<'a> BatchView<'a> {
         let mut stream = scratch.stream(codec, self.records_section(), usize::MAX, None).ok()?;
         let mut reported = 0;
         for _ in 0..self.record_count() {
-            let record = next_record(&mut stream, &mut reported, on_progress).await.ok()?;
+            let record = next_record(&mut stream, u64::MAX, &mut reported, on_progress).await.ok()?;
             let timestamp = self.base_timestamp().wrapping_add(record.timestamp_delta);
             let offset = self.base_offset().wrapping_add(i64::from(record.offset_delta));
             if predicate(timestamp, offset) {

@@ -445,6 +445,8 @@ pub(super) enum StreamError {
     Malformed(#[from] Malformed),
     #[error(transparent)]
     Compression(#[from] CompressionError),
+    #[error("a record exceeds the size limit")]
+    RecordTooLarge,
 }
 
 /// Lets the record parser read from a decompressing stream. Keys, values and headers are skipped rather than returned,

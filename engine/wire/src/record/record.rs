@@ -260,9 +260,11 @@ const SHORT_RECORD: u64 = 64 * 1024;
 /// Reads the next record from the decompressing `stream`.
 ///
 /// It periodically passes the number of newly read bytes to `on_progress`, which may yield to other tasks. `reported`
-/// tracks how many bytes of the stream have been reported that way.
+/// tracks how many bytes of the stream have been reported that way. A record that is longer than `max_bytes` is
+/// rejected before it is decompressed.
 pub(super) async fn next_record(
     stream: &mut Stream<'_>,
+    max_bytes: u64,
     reported: &mut u64,
     on_progress: &impl AsyncFn(usize),
 ) -> Result<Parsed<()>, StreamError> {
@@ -272,6 +274,9 @@ pub(super) async fn next_record(
         *reported += bytes;
     }
     let end = read_end(stream)?;
+    if end - stream.position() > max_bytes {
+        return Err(StreamError::RecordTooLarge);
+    }
     if end - stream.position() <= SHORT_RECORD {
         return read_fields(stream, end);
     }

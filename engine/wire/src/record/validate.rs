@@ -45,6 +45,9 @@ pub struct TopicRules {
     pub timestamp_after_max_ms: i64,
     /// `max.message.bytes`: the maximum stored size of a batch, including its header.
     pub max_message_bytes: usize,
+    /// `max.decompressed.message.bytes`: the maximum length of one record of a compressed batch, without its length
+    /// prefix.
+    pub max_decompressed_record_bytes: u64,
     /// `segment.bytes`: a batch must fit in one segment.
     pub segment_bytes: usize,
     /// Whether `cleanup.policy` includes compact, so that every record needs a key.
@@ -52,7 +55,7 @@ pub struct TopicRules {
 }
 
 impl Default for TopicRules {
-    /// Kafka 4.1's defaults.
+    /// Kafka 4.4's defaults.
     fn default() -> Self {
         Self {
             compression: None,
@@ -60,6 +63,7 @@ impl Default for TopicRules {
             timestamp_before_max_ms: i64::MAX,
             timestamp_after_max_ms: 3_600_000,
             max_message_bytes: 1_048_588,
+            max_decompressed_record_bytes: 2_147_483_639,
             segment_bytes: 1 << 30,
             compacted: false,
         }
@@ -258,6 +262,7 @@ impl From<StreamError> for Rejected {
         match error {
             StreamError::Malformed(error) => error.into(),
             StreamError::Compression(error) => error.into(),
+            StreamError::RecordTooLarge => Self::invalid("a record exceeds max.decompressed.message.bytes"),
         }
     }
 }
@@ -326,13 +331,14 @@ pub async fn validate_yielding<'a>(
     let source = batch.attributes().codec().ok_or(CompressionError::UnknownCodec)?;
     let mut validator = RecordValidator::new(&batch, rules, append);
     let section = batch.records_section();
+    let max_record_bytes = if source == Codec::None { u64::MAX } else { rules.max_decompressed_record_bytes };
     let bytes = match rules.compression {
         Some((target, level)) if target != source => {
             let header = batch.bytes()[..HEADER_SIZE].to_vec();
             let size = (source == Codec::None).then_some(section.len());
             let encoder = Encoder::new(target, level, header, rules.max_message_bytes, size);
             let mut stream = scratch.stream(source, section, usize::MAX, Some(encoder))?;
-            validator.stream(&mut stream, on_progress).await?;
+            validator.stream(&mut stream, max_record_bytes, on_progress).await?;
             Some(
                 stream
                     .into_copy()
@@ -347,7 +353,7 @@ pub async fn validate_yielding<'a>(
         }
         _ => {
             let mut stream = scratch.stream(source, section, usize::MAX, None)?;
-            validator.stream(&mut stream, on_progress).await?;
+            validator.stream(&mut stream, max_record_bytes, on_progress).await?;
             None
         }
     };
@@ -560,10 +566,15 @@ impl<'r> RecordValidator<'r> {
     }
 
     /// Validates a records section while it is being decompressed.
-    async fn stream(&mut self, stream: &mut Stream<'_>, on_progress: &impl AsyncFn(usize)) -> Result<(), Rejected> {
+    async fn stream(
+        &mut self,
+        stream: &mut Stream<'_>,
+        max_record_bytes: u64,
+        on_progress: &impl AsyncFn(usize),
+    ) -> Result<(), Rejected> {
         let mut reported = 0;
         for index in 0..self.count {
-            let record = next_record(stream, &mut reported, on_progress).await?;
+            let record = next_record(stream, max_record_bytes, &mut reported, on_progress).await?;
             self.record(index, &record);
         }
         on_progress((stream.position() - reported) as usize).await;

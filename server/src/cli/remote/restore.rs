@@ -183,7 +183,11 @@ impl Restore {
                 committed_metadata: Some(saved.metadata.as_str().into()),
                 ..Default::default()
             });
-            OffsetCommitRequestTopic { name: name.as_str().into(), partitions: partitions.collect() }
+            OffsetCommitRequestTopic {
+                name: name.as_str().into(),
+                partitions: partitions.collect(),
+                ..Default::default()
+            }
         });
         let commit = OffsetCommitRequest { group_id: group.into(), topics: topics.collect(), ..Default::default() };
         coordinator.send(&commit, 8, |response| {

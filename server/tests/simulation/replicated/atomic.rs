@@ -243,7 +243,7 @@ async fn check_and_commit(
     let observed = observed.ok_or(ConnectionLost)?.committed_offset;
     assert!(possible.contains(&observed), "the committed offset is {observed}, expected one of {possible:?}");
     let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-    let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions }];
+    let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions, ..Default::default() }];
     possible.push(committed_offset);
     let reply = router
         .request(coordinator, OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() }, 8)

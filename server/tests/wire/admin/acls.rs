@@ -185,7 +185,8 @@ fn acls_of_groups_and_transactional_ids_are_obeyed() {
         assert_eq!(client.request(&forget, 0).await.error_code, group);
         for (id, error) in [("hers", group), ("mine", E::TopicAuthorizationFailed.code())] {
             let partition = OffsetCommitRequestPartition { committed_offset: 1, ..Default::default() };
-            let topic = OffsetCommitRequestTopic { name: "secret".into(), partitions: vec![partition] };
+            let topic =
+                OffsetCommitRequestTopic { name: "secret".into(), partitions: vec![partition], ..Default::default() };
             let commit = OffsetCommitRequest { group_id: id.into(), topics: vec![topic], ..Default::default() };
             assert_eq!(client.request(&commit, 7).await.topics[0].partitions[0].error_code, error, "{id}");
         }

@@ -174,7 +174,11 @@ fn release_upgrade_and_downgrade_set_feature_levels() {
         let mut client = Client::connect(&io, address, "c").await;
         let levels = async |client: &mut Client| {
             let request =
-                ApiVersionsRequest { client_software_name: "test".into(), client_software_version: "1".into() };
+                ApiVersionsRequest {
+ client_software_name: "test".into(),
+ client_software_version: "1".into(),
+ ..Default::default()
+ };
             let versions = client.request(&request, 4).await;
             let level = |name: &str| {
                 let found = versions.finalized_features.iter().find(|feature| &*feature.name == name);

@@ -11,7 +11,7 @@ use super::{Assignment, CurrentAssignment, MemberState};
 use crate::protocol::Uuid;
 
 /// Computes a consumer group member's next assignment on the way from `current` to `target`. Returns `None` if nothing
-/// changes.
+/// changes. The result has no assignment epochs.
 ///
 /// `owned` holds the partitions that the member reports owning, if its request lists them. `is_free` returns true for a
 /// partition that no member owns.
@@ -36,7 +36,8 @@ pub(crate) fn next(
             step_towards_target(current, current.epoch + 1, target_epoch, target, Some(owned), is_free)
         }
     };
-    let same_as_before = CurrentAssignment { previous_epoch: current.previous_epoch, ..next.clone() } == *current;
+    let same_as_before = (next.epoch, next.state, &next.assigned, &next.revoking)
+        == (current.epoch, current.state, &current.assigned, &current.revoking);
     (!same_as_before).then_some(next)
 }
 
@@ -59,7 +60,7 @@ fn step_towards_target(
     }
     let step = |epoch: i32, state, assigned, revoking| {
         let previous_epoch = current.epoch;
-        CurrentAssignment { epoch, previous_epoch, state, assigned, revoking }
+        CurrentAssignment { epoch, previous_epoch, state, assigned, revoking, ..Default::default() }
     };
     let still_owned = owned.is_none_or(|owned| overlaps(&revoking, owned));
     if !revoking.is_empty() && still_owned {

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::regexes::RegexEntry;
-use super::{Assignment, ClassicMetadata, ConsumerGroup, CurrentAssignment, Member, MemberMetadata, MemberState};
+use super::{
+    Assignment, AssignmentEpochs, ClassicMetadata, ConsumerGroup, CurrentAssignment, Member, MemberMetadata,
+    MemberState,
+};
 use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
     self, MEMBER_BYTES, STRINGS_FIT, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
@@ -148,6 +151,10 @@ fn current_value(current: &CurrentAssignment) -> ConsumerGroupCurrentMemberAssig
         let topic = |(topic_id, partitions): (&Uuid, &BTreeSet<i32>)| TopicPartitions {
             topic_id: *topic_id,
             partitions: partitions.iter().copied().collect(),
+            assignment_epochs: current
+                .assignment_epochs
+                .get(topic_id)
+                .and_then(|epochs| partitions.iter().map(|partition| epochs.get(partition).copied()).collect()),
         };
         assignment.iter().map(topic).collect()
     };
@@ -161,6 +168,13 @@ fn current_value(current: &CurrentAssignment) -> ConsumerGroupCurrentMemberAssig
 }
 
 fn current_of(value: ConsumerGroupCurrentMemberAssignmentValue) -> CurrentAssignment {
+    let mut assignment_epochs = AssignmentEpochs::new();
+    for topic in value.assigned_partitions.iter().chain(&value.partitions_pending_revocation) {
+        if let Some(epochs) = &topic.assignment_epochs {
+            let epochs = topic.partitions.iter().copied().zip(epochs.iter().copied());
+            assignment_epochs.entry(topic.topic_id).or_default().extend(epochs);
+        }
+    }
     let partitions =
         |topics: Vec<TopicPartitions>| assignment(topics.into_iter().map(|topic| (topic.topic_id, topic.partitions)));
     CurrentAssignment {
@@ -169,6 +183,7 @@ fn current_of(value: ConsumerGroupCurrentMemberAssignmentValue) -> CurrentAssign
         state: MemberState::from_code(value.state),
         assigned: partitions(value.assigned_partitions),
         revoking: partitions(value.partitions_pending_revocation),
+        assignment_epochs,
     }
 }
 
@@ -254,6 +269,7 @@ impl ConsumerGroup {
                 + protocols.map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
                 + assignment_bytes(&member.current.assigned)
                 + assignment_bytes(&member.current.revoking)
+                + member.current.assignment_epochs.values().map(|epochs| 8 * epochs.len()).sum::<usize>()
                 + 3 * (self.id.len() + MEMBER_BYTES)
         });
         let expressions = self.regexes.iter().map(|(regex, expression)| {

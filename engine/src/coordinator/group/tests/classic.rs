@@ -382,7 +382,8 @@ fn metadata_limit_counts_utf16_units() {
                 committed_metadata: Some(metadata.into()),
                 ..Default::default()
             };
-            let topic = TxnOffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] };
+            let topic =
+                TxnOffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition], ..Default::default() };
             let request = TxnOffsetCommitRequest {
                 transactional_id: "x".into(),
                 group_id: "h".into(),
@@ -391,7 +392,7 @@ fn metadata_limit_counts_utf16_units() {
                 ..Default::default()
             };
             let Reply::Group(GroupReply::CommitInTransaction(response)) =
-                harness.call(GroupRequest::CommitInTransaction(request))
+                harness.call(GroupRequest::CommitInTransaction { request, version: 5 })
             else {
                 panic!("expected a CommitInTransaction reply")
             };

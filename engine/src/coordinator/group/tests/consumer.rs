@@ -4,7 +4,10 @@ use super::*;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::consumer::{ClassicMetadata, MemberMetadata};
 use crate::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
-use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
+use crate::protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use crate::version::Version;
 
 const T: Uuid = Uuid([1; 16]);
 
@@ -170,6 +173,107 @@ fn restart_preserves_group_state() {
     assert!(harness.listed().is_empty());
 }
 
+impl Harness {
+    /// Commits an offset for partitions of topic `t`, with and without a transaction. Returns the error of both.
+    fn commit_partitions(&mut self, member: &str, epoch: i32, partitions: &[i32]) -> ErrorCode {
+        let mut request = commit_request("g", epoch, member, 1);
+        let plain = |&partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
+        request.topics[0].partitions = partitions.iter().map(plain).collect();
+        let error_of = |reply| if let Reply::Rejected(error) = reply { error } else { ErrorCode::None };
+        let error = error_of(self.call(GroupRequest::Commit { request, version: 9 }));
+        let in_transaction =
+            |&partition_index| TxnOffsetCommitRequestPartition { partition_index, ..Default::default() };
+        let partitions = partitions.iter().map(in_transaction).collect();
+        let request = TxnOffsetCommitRequest {
+            group_id: "g".into(),
+            generation_id: epoch,
+            member_id: member.to_owned().into(),
+            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), topic_id: T, partitions }],
+            ..Default::default()
+        };
+        assert_eq!(error_of(self.call(GroupRequest::CommitInTransaction { request, version: 6 })), error);
+        error
+    }
+}
+
+#[test]
+fn older_epoch_commits_the_partitions_owned_since_that_epoch() {
+    for (version, when_kept) in [(Version::V3, ErrorCode::StaleMemberEpoch), (Version::V4, ErrorCode::None)] {
+        let mut harness = Harness::new();
+        harness.version = version;
+        let (mut a, mut b) = (Consumer::new("a", &["t"]), Consumer::new("b", &["t"]));
+        harness.settle(&mut [&mut a]);
+        harness.settle(&mut [&mut a, &mut b]);
+        let first_of = |consumer: &Consumer| *consumer.owned[&T].first().expect("the member owns a partition");
+        let (kept, moved) = (first_of(&a), first_of(&b));
+        assert_eq!(harness.commit_partitions("a", 1, &[kept]), when_kept);
+        assert_eq!(harness.commit_partitions("a", 1, &[kept, moved]), ErrorCode::StaleMemberEpoch);
+        assert_eq!(harness.commit_partitions("b", 1, &[moved]), ErrorCode::StaleMemberEpoch);
+        // The partition returns. A delayed commit from its first period must not overwrite the offset of member b.
+        b.epoch = -1;
+        assert_eq!(harness.send_heartbeat(&mut b), ErrorCode::None);
+        harness.settle(&mut [&mut a]);
+        assert_eq!((a.epoch, a.owned_count()), (3, 6));
+        for _ in 0..2 {
+            assert_eq!(harness.commit_partitions("a", 1, &[kept]), when_kept);
+            assert_eq!(harness.commit_partitions("a", 2, &[moved]), ErrorCode::StaleMemberEpoch);
+            assert_eq!(harness.commit_partitions("a", 3, &[moved]), ErrorCode::None);
+            assert_eq!(harness.commit_partitions("a", 0, &[kept]), ErrorCode::StaleMemberEpoch);
+            assert_eq!(harness.commit_partitions("a", 4, &[kept]), ErrorCode::StaleMemberEpoch);
+            harness.restart();
+        }
+    }
+}
+
+#[test]
+fn partition_pending_revocation_keeps_its_assignment_epoch() {
+    let mut harness = Harness::new();
+    let (mut a, mut other) = (Consumer::new("a", &["t"]), Consumer::new("other", &["u"]));
+    harness.settle(&mut [&mut a, &mut other]);
+    assert_eq!(harness.send_heartbeat(&mut Consumer::new("b", &["t"])), ErrorCode::None);
+    assert_eq!(harness.send_heartbeat(&mut a), ErrorCode::None);
+    assert_eq!((a.epoch, a.owned_count()), (2, 3), "member a has not confirmed the revocation");
+    harness.restart();
+    assert_eq!(harness.commit_partitions("a", 1, &[0, 1, 2, 3, 4, 5]), ErrorCode::None);
+}
+
+#[test]
+fn commit_by_id_does_not_reach_a_topic_that_has_replaced_the_checked_one() {
+    let mut harness = Harness::new();
+    let mut request = commit_request("g", -1, "", 7);
+    request.topics[0].topic_id = Uuid([9; 16]);
+    let Reply::Group(GroupReply::Commit(response)) = harness.call(GroupRequest::Commit { request, version: 10 }) else {
+        panic!("expected a Commit reply")
+    };
+    assert_eq!(error(response.topics[0].partitions[0].error_code), ErrorCode::UnknownTopicId);
+    assert_eq!(harness.committed("g"), (-1, ErrorCode::None));
+}
+
+#[test]
+fn changes_within_the_assignment_interval_share_one_assignment() {
+    let mut harness = Harness::new();
+    harness.topics.assignment_intervals.consumer_ms = 1000;
+    let [mut a, mut b, mut c, mut d] = ["a", "b", "c", "d"].map(|id| Consumer::new(id, &["t"]));
+    harness.settle(&mut [&mut a]);
+    harness.advance(999);
+    for consumer in [&mut b, &mut c] {
+        assert_eq!(harness.send_heartbeat(consumer), ErrorCode::None);
+        assert_eq!((consumer.epoch, consumer.owned_count()), (1, 0));
+    }
+    let described = harness.described();
+    assert_eq!((described.group_epoch, described.assignment_epoch, &*described.group_state), (3, 1, "Assigning"));
+    harness.advance(1);
+    harness.settle(&mut [&mut a, &mut b, &mut c]);
+    assert_eq!([&a, &b, &c].map(|consumer| (consumer.epoch, consumer.owned_count())), [(3, 2); 3]);
+
+    let unsubscribe = ConsumerGroupHeartbeatRequest { subscribed_topic_names: Some(Vec::new()), ..c.request() };
+    let assignment = harness.heartbeat_with(unsubscribe).assignment.expect("unsubscribing takes effect at once");
+    assert!(assignment.topic_partitions.is_empty());
+
+    harness.topics.set_group_settings("g", [("consumer.assignment.interval.ms".to_owned(), "0".to_owned())].into());
+    assert_eq!((harness.send_heartbeat(&mut d), d.epoch), (ErrorCode::None, 5));
+}
+
 #[test]
 fn wrong_member_epoch_is_fenced() {
     let mut harness = Harness::new();
@@ -192,8 +296,16 @@ fn wrong_member_epoch_is_fenced() {
         member_id: "a".into(),
         ..Default::default()
     };
-    let reply = harness.call(GroupRequest::CommitInTransaction(in_transaction));
-    assert_eq!(reply, Reply::Rejected(ErrorCode::IllegalGeneration), "STALE_MEMBER_EPOCH would be fatal to a producer");
+    // STALE_MEMBER_EPOCH and GROUP_ID_NOT_FOUND would be fatal to a producer that uses version 5.
+    for (group, version, expected) in [
+        ("g", 5, ErrorCode::IllegalGeneration),
+        ("g", 6, ErrorCode::StaleMemberEpoch),
+        ("absent", 5, ErrorCode::IllegalGeneration),
+        ("absent", 6, ErrorCode::GroupIdNotFound),
+    ] {
+        let request = TxnOffsetCommitRequest { group_id: group.into(), ..in_transaction.clone() };
+        assert_eq!(harness.call(GroupRequest::CommitInTransaction { request, version }), Reply::Rejected(expected));
+    }
     assert_eq!(harness.commit("g", -1, "", 1), ErrorCode::UnknownMemberId);
     let commit = GroupRequest::Commit { request: commit_request("g", a.epoch, "a", 1), version: 8 };
     assert_eq!(harness.call(commit), Reply::Rejected(ErrorCode::UnsupportedVersion));

@@ -102,6 +102,25 @@ fn only_initialized_partitions_are_assigned() {
 }
 
 #[test]
+fn assignment_waits_for_the_interval() {
+    let mut harness = Harness::new();
+    harness.topics.assignment_intervals.share_ms = 1000;
+    let initialization = harness.share_heartbeat("a", 0, &["t"]).1.expect("the first join initializes the partitions");
+    harness.initialized(&initialization, true);
+    for _ in 0..3 {
+        harness.advance(333);
+        assert_eq!(harness.share_epoch("a", 1, &[]), (1, None));
+    }
+    assert_eq!(harness.share_epoch("b", 0, &["t"]), (1, Some(0)));
+    harness.advance(1);
+    let (epoch, partitions) = harness.share_epoch("a", 1, &[]);
+    assert_eq!((epoch, partitions), (4, Some(3)), "heartbeats that wait do not raise the epoch");
+    assert_eq!(harness.share_epoch("a", 4, &["u"]), (5, Some(0)), "unsubscribing takes effect at once");
+    harness.topics.set_group_settings("g", [("share.assignment.interval.ms".to_owned(), "0".to_owned())].into());
+    assert_eq!(harness.share_epoch("c", 0, &["t"]), (6, Some(3)));
+}
+
+#[test]
 fn invalid_epochs_and_members_are_rejected() {
     let mut harness = Harness::with(GroupConfig {
         share: ShareGroupConfig { max_size: 1, ..GroupConfig::default().share },

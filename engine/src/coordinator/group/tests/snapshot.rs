@@ -149,10 +149,14 @@ impl World {
             group_id: group.to_owned().into(),
             producer_id,
             generation_id: -1,
-            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), partitions: vec![requested] }],
+            topics: vec![TxnOffsetCommitRequestTopic {
+                name: "t".into(),
+                partitions: vec![requested],
+                ..Default::default()
+            }],
             ..Default::default()
         };
-        self.send(GroupRequest::CommitInTransaction(request));
+        self.send(GroupRequest::CommitInTransaction { request, version: 5 });
     }
 
     /// Asserts that replaying the pruned log gives the same state as replaying the full log, whether open transactions

@@ -104,6 +104,27 @@ fn sizes_are_inclusive_and_checked_again_after_recompression() {
 }
 
 #[test]
+fn decompressed_size_limit_applies_to_each_record_of_a_compressed_batch() {
+    for value_bytes in [1000, 100_000] {
+        let batch = |codec| {
+            let mut batch = BatchBuilder::new().codec(codec);
+            (0..3).for_each(|_| batch.append(NOW, None, Some(&vec![0; value_bytes]), &[]));
+            batch.finish()
+        };
+        // Five fields of one byte each, and the length of the value.
+        let record_bytes = value_bytes as u64 + 5 + if value_bytes < 8192 { 2 } else { 3 };
+        for compression in [None, Some((Codec::Zstd, 1))] {
+            let mut rules =
+                TopicRules { max_decompressed_record_bytes: record_bytes, compression, ..TopicRules::default() };
+            assert!(produce(&batch(Codec::Lz4), &rules).is_ok());
+            rules.max_decompressed_record_bytes -= 1;
+            assert_eq!(outcome(&batch(Codec::Lz4), &rules), (87, true));
+            assert!(produce(&batch(Codec::None), &rules).is_ok());
+        }
+    }
+}
+
+#[test]
 fn zstd_needs_produce_7() {
     let bytes = sample(Codec::Zstd).finish();
     for (produce_version, code) in [(6, Some(76)), (7, None)] {

@@ -20,6 +20,7 @@ HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd)
 CACHE=${INTEROP_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-interop}
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-interop.XXXXXX"); RUN=$(basename "$WORK" | cut -d. -f2)
 . "$HERE/lib.sh"; . "$HERE/real_input.sh"; . "$HERE/kcat.sh"; . "$HERE/tools.sh"; . "$HERE/clients.sh"; . "$HERE/share.sh"; . "$HERE/secure.sh"
+. "$HERE/protocol.sh"
 finish() { local rc=$?; tools_stop; broker_kill; secure_stop; if [ $rc = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi; }
 trap finish EXIT
 die() { echo "FAIL  $*"; tail -n 15 "$WORK/log" 2>/dev/null; FAILED=$((FAILED + 1)); tally; exit 1; }
@@ -50,6 +51,7 @@ tools_start
 kcat_checks
 tools_checks
 clients_checks
+protocol_checks
 share_checks
 real_input
 if [ -n "$OWN_BROKER" ]; then

@@ -265,6 +265,7 @@ mod tests {
     fn after(own: CompactionBounds, end: i64, [holes, settled, removed]: [i64; 3]) -> Option<CompactionBounds> {
         let append = Append {
             has_remote_records: false,
+            age_ms: 0,
             leader_epoch: 0,
             unclean_epoch: -1,
             round: 0,

@@ -347,6 +347,7 @@ impl Leader {
             log_start: log.start,
             bounds: log.bounds,
             has_remote_records: false,
+            age_ms: 0,
         }
     }
 

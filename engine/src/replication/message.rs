@@ -94,6 +94,9 @@ pub struct Append {
     /// True if the records below `log_start` are in the remote tier. A follower that restarts its log there must first
     /// get the log state from the leader (rule TS15 in `engine/docs/tiered-storage.md`).
     pub has_remote_records: bool,
+    /// The minimum time in milliseconds since the partition's first leader received any of the batches; 0 if they are
+    /// new or their age is unknown. An age, unlike a time, does not depend on the offset between two brokers' clocks.
+    pub age_ms: u64,
 }
 fields!(Append {
     leader_epoch,
@@ -108,7 +111,9 @@ fields!(Append {
     log_start,
     bounds,
     #[since(V3)]
-    has_remote_records
+    has_remote_records,
+    #[since(V4)]
+    age_ms
 });
 
 impl Append {

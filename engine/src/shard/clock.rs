@@ -31,6 +31,8 @@ pub(super) struct SteadyClock {
     /// How many seconds the stored arrival times of records are behind the wall clock, because the clock jumped
     /// forward. This amount still has to be added to them, or retention would delete the records too early.
     behind_s: Cell<u32>,
+    /// The seconds of the correction that is being applied to the logs.
+    correcting_s: Cell<u32>,
     /// True if the wall clock looked wrong at startup and has not yet run long enough without a jump to be trusted.
     suspect_at_startup: Cell<bool>,
     /// The last wall-clock reading that was considered correct, possibly from before a restart, in seconds since the
@@ -114,11 +116,34 @@ impl SteadyClock {
     /// Takes the pending correction for forward jumps of the wall clock, or `None` if there is none.
     ///
     /// For a result `(since_s, by_s)`, the caller must add `by_s` seconds to every stored record arrival time from
-    /// `since_s` onward. Otherwise retention would see the records as older than they are.
+    /// `since_s` onward. Otherwise retention would see the records as older than they are. The caller must
+    /// then call [`SteadyClock::on_corrected`].
     pub(super) fn take_correction(&self) -> Option<(u32, u32)> {
         let (since_s, by_s) = (self.began_s.get(), self.behind_s.take());
         self.began_s.set(since_s.saturating_add(by_s));
+        self.correcting_s.set(by_s);
         (by_s > 0).then_some((since_s, by_s))
+    }
+
+    /// Records that the last result of [`SteadyClock::take_correction`] has been applied to every log.
+    pub(super) fn on_corrected(&self) {
+        self.correcting_s.set(0);
+    }
+
+    /// Returns a wall-clock time, in milliseconds, against which no stored receive time looks older than it is. That is
+    /// the current time if the clock is trusted and no correction is pending, and otherwise an earlier time.
+    pub(super) fn earliest_now_ms(&self, io: &Io) -> i64 {
+        let last_trusted_ms = || io.wall_clock_ms().min((i64::from(self.trusted_s.get()) - 1) * 1000);
+        let now_ms = self.trusted_now_ms(io).unwrap_or_else(last_trusted_ms);
+        now_ms - (i64::from(self.behind_s.get()) + i64::from(self.correcting_s.get())) * 1000
+    }
+
+    /// Returns the receive time, in seconds since the Unix epoch, of records that are `age_ms` old now. That time is as
+    /// wrong as the clock, so the next correction includes it.
+    pub(super) fn date_back(&self, io: &Io, age_ms: u64) -> u32 {
+        let received_s = ceil_seconds(io.wall_clock_ms().saturating_sub_unsigned(age_ms));
+        self.began_s.update(|began_s| if began_s == 0 { received_s } else { began_s.min(received_s) });
+        received_s
     }
 
     /// Returns true if the wall clock may be wrong: it jumped recently, or looked wrong at startup and has not been

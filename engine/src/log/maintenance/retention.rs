@@ -8,10 +8,14 @@
 //! live forever. The record's timestamp is used if it is later but not in the future, because the broker's clock may
 //! have been behind. A segment's receive time never counts as earlier than its predecessor's.
 //!
+//! A follower that copies records late dates them back by the age that its leader reports, so the receive time is that
+//! of the first leader on every replica.
+//!
 //! Invariant: only durable records are deleted. This module deletes nothing itself; the caller writes the new start
 //! offset to the journal.
 
 use std::io;
+use std::ops::Range;
 
 use crate::io::{Io, OpenMode};
 use crate::log::partition::config::Retention;
@@ -143,6 +147,29 @@ impl Log {
         self.as_later_start(start)
     }
 
+    /// Returns how old the durable records in `offsets` are at least at `now_ms`, in milliseconds, or 0 if that is
+    /// unknown. A record counts as no older than its segment, so a follower that continues from this age does not
+    /// expire the record before this log would.
+    pub(crate) fn min_age_ms(&self, offsets: Range<i64>, now_ms: i64) -> u64 {
+        let first = self.segments().partition_point(|segment| segment.end_offset <= offsets.start);
+        let segments = self.segments()[first..].iter().filter(|segment| segment.size > 0);
+        let segments = segments.map(|segment| (segment.end_offset, segment.received_s, segment.max_timestamp));
+        let chunks = self.undrained_chunks_from(offsets.start).map(|chunk| {
+            let max_timestamp = batches(&chunk.bytes).flatten().map(|batch| batch.max_timestamp()).max();
+            (chunk.end_offset, chunk.received_s, max_timestamp.unwrap_or(-1))
+        });
+        let mut age_ms = i64::MAX;
+        for (end_offset, received_s, max_timestamp) in segments.chain(chunks) {
+            let received_ms = if received_s == 0 { now_ms } else { i64::from(received_s) * 1000 };
+            let part = RetentionUnit { bytes: 0, received_ms, max_timestamp, end_offset };
+            age_ms = age_ms.min(part.age_ms(now_ms, false));
+            if end_offset >= offsets.end || age_ms <= 0 {
+                return u64::try_from(age_ms).unwrap_or(0);
+            }
+        }
+        0
+    }
+
     /// Returns the proposed log start offset `start`, capped at the end of the committed records. Returns `None` if
     /// that would not advance the log start offset.
     fn as_later_start(&self, start: i64) -> Option<i64> {
@@ -270,6 +297,16 @@ mod tests {
         assert_eq!(log.retention_start_offset(Some(15_001)), Some(30), "all record timestamps are past retention");
         log.configure(LogConfig { retention: Retention::UNLIMITED, ..LogConfig::default() });
         assert_eq!(log.retention_start_offset(Some(i64::MAX)), None);
+    }
+
+    #[test]
+    fn replicated_records_have_the_age_of_their_newest_segment() {
+        let mut log = log(&[10, 20, 0, 30], Retention::UNLIMITED);
+        let ages = [0..10, 5..11, 10..20, 15..25, 30..40, 30..41].map(|offsets| log.min_age_ms(offsets, 100_000));
+        assert_eq!(ages, [90_000, 80_000, 80_000, 0, 70_000, 0]);
+        assert_eq!(log.min_age_ms(30..40, 25_000), 0, "the receive time is in the future");
+        log.segments_mut()[0].max_timestamp = 60_000;
+        assert_eq!(log.min_age_ms(0..5, 100_000), 40_000, "a later timestamp overrides the receive time");
     }
 
     #[test]

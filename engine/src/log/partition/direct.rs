@@ -205,7 +205,7 @@ impl<'a> DirectWriter<'a> {
             let length = chunk.bytes.len() as u32;
             let extent = Extent { segment, position, length, crc: crc_of_batches(&chunk.bytes) };
             position += u64::from(length);
-            let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, 0);
+            let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, chunk.received_s);
             self.journal.append(entry, &extent.encode(), |_| {});
             log.extent_bytes += u64::from(length);
             log.bypass_queue().on_extent_appended(chunk);

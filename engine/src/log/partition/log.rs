@@ -560,6 +560,11 @@ impl Log {
         self.tail.from(self.drained_end_offset)
     }
 
+    /// Like [`Log::undrained_chunks`], without the chunks that lie entirely below `offset`.
+    pub(in crate::log) fn undrained_chunks_from(&self, offset: i64) -> impl Iterator<Item = &Chunk> {
+        self.tail.from(self.drained_end_offset.max(offset))
+    }
+
     /// Returns true if some batches are undrained: durable in the write-ahead journal, but not yet copied to a segment.
     pub(super) fn has_undrained(&self) -> bool {
         self.undrained_chunks().next().is_some()
@@ -688,6 +693,18 @@ impl Log {
     /// The batch normally goes to the write-ahead journal, and the caller must first check that the journal has space.
     /// While the log is bypassing the journal, the batch is queued for a direct write to the segment instead.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &BatchView<'_>, leader_epoch: i32) -> Appended {
+        self.append_received_at(journal, batch, leader_epoch, 0)
+    }
+
+    /// Like [`Log::append`], for a batch whose retention began at `received_s`, in seconds since the Unix epoch. Zero
+    /// stands for the current time.
+    pub(super) fn append_received_at(
+        &mut self,
+        journal: &Journal,
+        batch: &BatchView<'_>,
+        leader_epoch: i32,
+        received_s: u32,
+    ) -> Appended {
         let base_offset = self.log_end_offset;
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
         assert!(end_offset > base_offset, "a batch must span at least one offset");
@@ -701,10 +718,10 @@ impl Log {
         if let Some(queue) = &mut self.direct {
             let written = self.segments.last().map_or(0, |segment| segment.size);
             let position = written + (self.undrained.bytes() + self.backlog) as u64;
-            complete(queue.push(journal.arena(), position, base_offset..end_offset, batch.bytes()));
+            complete(queue.push(journal.arena(), position, base_offset..end_offset, batch.bytes(), received_s));
             self.update_bypass_bytes();
         } else {
-            let entry = self.entry(EntryKind::Append, base_offset, end_offset, 0);
+            let entry = self.entry(EntryKind::Append, base_offset, end_offset, received_s);
             journal.append(entry, batch.bytes(), complete);
         }
         if let Some(unflushed) = &mut self.unflushed {

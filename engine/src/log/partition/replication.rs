@@ -58,8 +58,8 @@ impl Log {
     }
 
     /// Appends a batch from the leader. The batch must start at the log end offset, and the journal must have capacity
-    /// for it.
-    pub(crate) fn append_as_follower(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
+    /// for it. `received_s` is when the first leader received the batch, by this broker's clock; 0 stands for now.
+    pub(crate) fn append_as_follower(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32, received_s: u32) {
         let end = self.log_end_offset();
         self.forget_empty_epochs(end);
         assert!(self.leader_epochs().latest() <= Some(epoch), "{}: leader epochs must not decrease", self.name);
@@ -68,7 +68,7 @@ impl Log {
             "{}: a replicated batch must start at the log end offset",
             self.name
         );
-        self.append(journal, batch, epoch);
+        self.append_received_at(journal, batch, epoch, received_s);
     }
 
     /// Removes the entries of the log's leader epoch history that start at or after `offset`, where the next batch will

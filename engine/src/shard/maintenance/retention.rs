@@ -67,6 +67,7 @@ impl RetentionEnforcer {
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));
                 self.housekeeper.apply_retention(&log, now_ms);
             }
+            self.context.steady_clock.on_corrected();
             if now_ms.is_some() && !self.context.is_shutting_down() {
                 self.housekeeper.drain_overdue().await;
             }

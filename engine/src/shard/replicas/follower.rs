@@ -150,6 +150,10 @@ impl Shard {
             .flat_map(|chunk| batches(chunk))
             .map(|batch| batch.expect("a leader must send complete batches"));
         let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
+        let received_s = match append.age_ms {
+            0 => 0,
+            age_ms => self.context.steady_clock.date_back(&self.context.io, age_ms),
+        };
         while log.log_end_offset() < append.to {
             let (end, filler) = (log.log_end_offset(), &mut Vec::new());
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
@@ -183,7 +187,7 @@ impl Shard {
             if !is_full {
                 self.journal_bypass.route(&partition.log, &mut log, size);
             }
-            log.append_as_follower(&self.context.journal, &batch, append.epoch);
+            log.append_as_follower(&self.context.journal, &batch, append.epoch, received_s);
             assignment.consume_quota(if is_full { 0 } else { size });
         }
         assert_eq!(

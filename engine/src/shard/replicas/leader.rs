@@ -151,8 +151,14 @@ impl Shard {
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
+        // Unflushed batches are new, so the usual append needs no clock reading.
+        let age_ms = match !offsets.is_empty() && end <= log.durable_end_offset() {
+            true => log.min_age_ms(offsets.start..end, self.context.steady_clock.earliest_now_ms(&self.context.io)),
+            false => 0,
+        };
         let mut append = Append {
             first_batch,
+            age_ms,
             has_remote_records: log.has_remote_records(),
             ..replica.send(link.broker, offsets.start..end, view(&log))
         };

@@ -19,6 +19,8 @@ struct AppendBuffer {
     lead: usize,
     /// The offsets and the location in `region` of each future extent.
     extents: Vec<(Range<i64>, Range<usize>)>,
+    /// The latest receive time of the batches, if a leader has given one for each of them.
+    received_s: Option<u32>,
 }
 
 /// A log's batches on their way to its segment. A batch moves from `waiting` through `writing` to `journaled`.
@@ -46,13 +48,14 @@ impl BypassQueue {
     }
 
     /// Queues a copy of `batch` and returns the copy. `position` is the batch's expected position in the segment file.
-    /// A wrong position, as after a roll, only costs another copy.
+    /// A wrong position, as after a roll, only costs another copy. A `received_s` of 0 stands for the time of the write.
     pub(in crate::log::partition) fn push(
         &mut self,
         arena: &Arena,
         position: u64,
         offsets: Range<i64>,
         batch: &[u8],
+        received_s: u32,
     ) -> &mut [u8] {
         self.waiting_bytes += batch.len();
         self.bytes += batch.len();
@@ -62,9 +65,11 @@ impl BypassQueue {
             // A small rest of a block would cut the write short, and every write costs a flush.
             let mut region = arena.take((lead + batch.len()).max(arena.block_bytes() / 4));
             region.grow(lead);
-            self.waiting.push_back(AppendBuffer { region, lead, extents: Vec::new() });
+            self.waiting.push_back(AppendBuffer { region, lead, extents: Vec::new(), received_s: Some(received_s) });
         }
-        let AppendBuffer { region, extents, .. } = self.waiting.back_mut().expect("an append buffer was just ensured");
+        let buffer = self.waiting.back_mut().expect("an append buffer was just ensured");
+        buffer.received_s = buffer.received_s.filter(|_| received_s > 0).map(|latest| latest.max(received_s));
+        let AppendBuffer { region, extents, .. } = buffer;
         let bytes = region.len()..region.len() + batch.len();
         match extents.last_mut().filter(|(_, last)| bytes.end - last.start <= EXTENT_BYTES) {
             Some((last_offsets, last_bytes)) => (last_offsets.end, last_bytes.end) = (offsets.end, bytes.end),
@@ -90,15 +95,16 @@ impl BypassQueue {
     }
 
     /// Selects the oldest append buffer for writing, unless batches of the previous one are left. Its batches are stamped
-    /// as received at `received_s`.
+    /// as received at `now_s`, unless they have their own receive time.
     ///
     /// `partial` is the data in the segment's last, partly filled disk block. If the buffer was laid out for that length,
     /// returns the disk blocks that append all selected batches.
-    pub(super) fn select(&mut self, partial: &[u8], received_s: u32) -> Option<Bytes> {
+    pub(super) fn select(&mut self, partial: &[u8], now_s: u32) -> Option<Bytes> {
         if !self.writing.is_empty() {
             return None;
         }
-        let AppendBuffer { mut region, lead, extents } = self.waiting.pop_front()?;
+        let AppendBuffer { mut region, lead, extents, received_s } = self.waiting.pop_front()?;
+        let received_s = received_s.unwrap_or(now_s);
         self.waiting_bytes -= region.len() - lead;
         let is_in_place = lead == partial.len();
         if is_in_place {

@@ -270,7 +270,7 @@ fn unwritable_segment_block_loses_no_batches() {
 fn chunk_split_at_segment_end_keeps_only_its_remainder() {
     let mut direct = BypassQueue::default();
     for number in 0..3 {
-        let copy = direct.push(&Arena::new(u64::MAX), 0, number..number + 1, &batch(number));
+        let copy = direct.push(&Arena::new(u64::MAX), 0, number..number + 1, &batch(number), 0);
         crate::record::batch::set_base_offset(copy, number);
     }
     direct.select(&[], 1);

@@ -45,7 +45,7 @@ use disk_activity::Operation;
 use zero_copy::{ZeroCopy, ZeroCopySender};
 
 pub(crate) use disk_activity::DiskActivity;
-pub(crate) use rate_limiter::RateLimiter;
+pub(crate) use rate_limiter::{RateLimiter, SharedRateLimiter};
 pub use tls_errors::describe_tls_error;
 use unsent::Unsent;
 pub use unsent::copy_out;

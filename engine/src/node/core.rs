@@ -18,6 +18,7 @@ use crate::log::segment::trash::Trash;
 use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
 use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
+use crate::shard::rate_limits::NodeRateLimiters;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
 use crate::shard::storage::hung_disks::DiskReports;
 use crate::shard::tiering::RemoteTier;
@@ -129,6 +130,7 @@ pub struct ShardRecovery {
     /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
+    pub(super) rate_limiters: Arc<NodeRateLimiters>,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }

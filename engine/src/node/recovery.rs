@@ -212,6 +212,7 @@ impl Core {
             max_disk: config.max_disk,
             clock_s: start.clock_s,
             node_events: start.node_events,
+            rate_limiters: start.rate_limiters,
         });
         shard.spawn_commit_task();
         let configs = TopicConfigResolver::new(start.image.broker_values(&config.settings));

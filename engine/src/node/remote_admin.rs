@@ -146,7 +146,7 @@ pub struct RemoteAdmin {
 impl RemoteAdmin {
     /// Creates the service. It has its own store client, so a back-off of the uploads does not delay it.
     pub fn new(core: &Core) -> RemoteAdmin {
-        let client = StoreClient::new(core.io(), core.config().remote_store.clone(), |_| {});
+        let client = StoreClient::new(core.io(), core.config().remote_store.clone(), Default::default(), |_| {});
         RemoteAdmin { core: core.clone(), client, pool: MemoryPool::new(core.memory_budget(), 0) }
     }
 

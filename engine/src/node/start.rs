@@ -14,6 +14,7 @@ use crate::quorum::SingleNodeController;
 use crate::quorum::member::Member;
 use crate::shard::message::owner;
 use crate::shard::node_events::NodeEvents;
+use crate::shard::rate_limits::NodeRateLimiters;
 use crate::shard::storage::hung_disks::DiskReports;
 
 use super::core::{Core, Message, ShardRecovery};
@@ -300,6 +301,7 @@ impl Core {
             at.map(|at| journals.remove(at))
         };
         let node_events = Arc::new(NodeEvents::default());
+        let rate_limiters = Arc::new(NodeRateLimiters::default());
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let start = |shard| ShardRecovery {
@@ -311,6 +313,7 @@ impl Core {
             locations: locations.for_shard(shard, shards),
             sender,
             node_events: node_events.clone(),
+            rate_limiters: rate_limiters.clone(),
             disk_reports: disk_reports.clone(),
             trash: trash.clone(),
         };

@@ -16,7 +16,7 @@ use super::manifest::{Checksum, unseal};
 use super::names;
 use crate::io::local::{FifoLock, Notify};
 use crate::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
-use crate::io::{Instant, Io};
+use crate::io::{Instant, Io, SharedRateLimiter};
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,6 +30,7 @@ const MAX_SEALED_BYTES: u64 = 256 << 20;
 pub(crate) struct LaneLimits {
     /// The maximum number of requests in flight.
     pub concurrency: usize,
+    /// The limit for all cores together.
     pub bytes_per_second: f64,
 }
 
@@ -37,8 +38,7 @@ pub(crate) struct LaneLimits {
 struct Lane {
     limits: Cell<LaneLimits>,
     in_flight: Cell<usize>,
-    /// When the rate limit allows the next request.
-    ready_at: Cell<Instant>,
+    rate_limiter: Arc<SharedRateLimiter>,
     queue: FifoLock,
 }
 
@@ -65,19 +65,21 @@ pub(crate) struct StoreClient {
 }
 
 impl StoreClient {
+    /// Creates a client without rate limits. The rate limiters for writes and reads may be shared with other cores.
     pub(crate) fn new(
         io: &Io,
         store: Option<Arc<dyn ObjectStore>>,
+        [writes, reads]: [Arc<SharedRateLimiter>; 2],
         report: impl Fn(&StoreError) + 'static,
     ) -> Rc<StoreClient> {
         let limits = LaneLimits { concurrency: 4, bytes_per_second: f64::INFINITY };
-        let lane = |_| Lane {
+        let lane = |rate_limiter| Lane {
             limits: Cell::new(limits),
             in_flight: Cell::new(0),
-            ready_at: Cell::default(),
+            rate_limiter,
             queue: FifoLock::default(),
         };
-        let (lanes, report) = (std::array::from_fn(lane), Box::new(report));
+        let (lanes, report) = ([writes, reads, Arc::default()].map(lane), Box::new(report));
         Rc::new(StoreClient {
             io: io.clone(),
             store,
@@ -218,19 +220,17 @@ impl StoreClient {
 
     async fn wait_for_turn<'a>(&'a self, lane: &'a Lane, bytes: usize) -> InFlight<'a> {
         let _turn = lane.queue.lock().await;
+        lane.rate_limiter.acquire(&self.io, bytes as u64, || lane.limits.get().bytes_per_second).await;
         loop {
             let (seen, (backoff, retry_at)) = (self.changed.generation(), self.backoff.get());
-            let ready_at = retry_at.max(lane.ready_at.get());
-            if self.io.now() < ready_at {
-                or(self.io.sleep_until(ready_at), self.changed.notified_since(seen)).await;
+            if self.io.now() < retry_at {
+                or(self.io.sleep_until(retry_at), self.changed.notified_since(seen)).await;
             } else if lane.in_flight.get() < if backoff.is_zero() { lane.limits.get().concurrency } else { 1 } {
                 break;
             } else {
                 self.changed.notified_since(seen).await;
             }
         }
-        let pause = Duration::from_secs_f64(bytes as f64 / lane.limits.get().bytes_per_second);
-        lane.ready_at.set(self.io.now() + pause.min(MAX_BACKOFF));
         lane.in_flight.update(|count| count + 1);
         InFlight(lane, &self.changed)
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::clock::SteadyClock;
 use super::node_events::NodeEvents;
 use super::partition_map::PartitionMap;
+use super::rate_limits::NodeRateLimiters;
 use super::storage::data_dirs::DirAssignment;
 use crate::io::{Instant, Io};
 use crate::log::PartitionId;
@@ -48,6 +49,7 @@ pub(crate) struct ShardContext {
     pub(super) memory_budget: MemoryBudget,
     pub(super) steady_clock: SteadyClock,
     pub(super) node_events: Arc<NodeEvents>,
+    pub(super) rate_limiters: Arc<NodeRateLimiters>,
 }
 
 impl ShardContext {

@@ -48,6 +48,8 @@ pub enum Request {
     CopyRange(RepairRange),
     /// Returns the leader epochs and producer state before an offset, for a follower that resumes there.
     LogState(LogStateRequest),
+    /// From a leader: waits until this broker's `follower.replication.throttled.rate` allows that many more bytes.
+    AcquireFollowerRate(u64),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
@@ -129,6 +131,7 @@ impl Request {
             Request::AdoptionEffect(id, _) => is_own(*id),
             Request::RemoteStatus
             | Request::FetchSession(_)
+            | Request::AcquireFollowerRate(_)
             | Request::LogSizes
             | Request::Disk(_)
             | Request::Apply(..)
@@ -156,6 +159,8 @@ pub enum Reply {
     CopyRange(Option<Vec<Bytes>>),
     /// The encoded log state, or `None` if this replica is not the leader in that epoch or no longer has the offset.
     LogState(Option<Bytes>),
+    /// The leader may send the requested bytes.
+    AcquireFollowerRate,
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// One error code per marker, in request order; `NONE` on success.

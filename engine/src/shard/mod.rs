@@ -21,6 +21,7 @@ pub(crate) mod partition;
 mod partition_map;
 mod produce;
 pub(crate) mod purgatory;
+pub(crate) mod rate_limits;
 pub(crate) mod replicas;
 pub(crate) mod reply;
 mod role;
@@ -68,6 +69,7 @@ use produce::backpressure::Backpressure;
 use produce::queue::{ProduceQueue, SlowPath};
 use produce::timeouts::CommitTimeouts;
 use purgatory::{PendingAwait, Purgatory};
+use rate_limits::NodeRateLimiters;
 use replicas::Cluster;
 use replicas::repairs::Repairs;
 use reply::ReplyTo;
@@ -206,6 +208,8 @@ pub(crate) struct ShardStart {
     pub clock_s: u32,
     /// Shared by all shards of the node.
     pub node_events: Arc<NodeEvents>,
+    /// Shared by all shards of the node.
+    pub rate_limiters: Arc<NodeRateLimiters>,
     /// The object store of tiered storage, if one is configured.
     pub remote_store: Option<Arc<dyn ObjectStore>>,
 }
@@ -228,6 +232,7 @@ impl Shard {
         let context = Rc::new(ShardContext {
             steady_clock: SteadyClock::new(&start.io, start.clock_s),
             node_events: start.node_events,
+            rate_limiters: start.rate_limiters,
             io: start.io,
             settings: start.settings,
             number: start.number.0,
@@ -436,6 +441,13 @@ impl Shard {
                     Class::CatchUp,
                     async move { reply.send(Reply::LogState(shard.fetcher.log_state(request).await)) },
                 );
+            }
+            Request::AcquireFollowerRate(bytes) => {
+                let context = self.context.clone();
+                io.spawn(Class::Replication, async move {
+                    replicas::throttles::acquire_follower_rate(&context, context.settings.node_id, bytes).await;
+                    reply.send(Reply::AcquireFollowerRate)
+                });
             }
             Request::VerifyTransactions(parts) => {
                 self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)

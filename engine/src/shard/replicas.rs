@@ -13,7 +13,7 @@ pub(super) mod links;
 mod log_reset;
 pub(super) mod repairs;
 mod rpc;
-mod throttles;
+pub(super) mod throttles;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use super::partition::Partition;
 use super::storage::hung_disks::HungDisks;
 use crate::controller::sessions::SessionTiming;
 use crate::io::local::Notify;
-use crate::io::{Instant, Io, RateLimiter, YieldBudget};
+use crate::io::{Instant, Io, YieldBudget};
 use crate::limits::JOURNAL_FILES;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
@@ -71,8 +71,6 @@ pub(crate) struct Cluster {
     /// ISR changes waiting to be sent to the controller.
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_notify: Notify,
-    /// Rate limiter that enforces `leader.replication.throttled.rate` on the data sent to throttled followers.
-    throttled: Cell<RateLimiter>,
     throttled_replicas: RefCell<ThrottledReplicas>,
     hung_disks: HungDisks,
 }
@@ -126,7 +124,6 @@ impl Cluster {
             tick_notify: Notify::default(),
             isr_changes: RefCell::default(),
             isr_notify: Notify::default(),
-            throttled: Cell::default(),
             throttled_replicas: RefCell::default(),
             hung_disks,
         }

@@ -106,7 +106,7 @@ pub(crate) struct RemoteTier {
 impl RemoteTier {
     pub(super) fn new(context: &Rc<ShardContext>, store: Option<Arc<dyn ObjectStore>>) -> RemoteTier {
         let (io, events) = (context.io.clone(), context.node_events.clone());
-        let client = StoreClient::new(&context.io, store, move |error| {
+        let client = StoreClient::new(&context.io, store, context.rate_limiters.remote.clone(), move |error| {
             if events.claim_warning(NodeWarning::RemoteStore, io.now()) {
                 tracing::error!(
                     "the remote store is not usable ({error}); uploads, eviction and reads of evicted records wait until \

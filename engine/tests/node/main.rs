@@ -21,6 +21,7 @@ mod journal_growth;
 mod lifecycle;
 mod log_lines;
 mod maintenance;
+mod rate_limits;
 mod reads;
 mod rng;
 mod segments;

@@ -6,6 +6,7 @@
 //! replica of each partition becomes leader in turn and must serve all recorded data.
 
 mod atomic;
+mod catch_up;
 pub(crate) mod compacted;
 mod corruption;
 mod known;

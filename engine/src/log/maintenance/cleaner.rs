@@ -25,7 +25,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::scan::Scan;
-use crate::io::{BYTES_PER_COST, Io, YieldBudget};
+use crate::io::{BYTES_PER_COST, Io, SharedRateLimiter, YieldBudget};
 use crate::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::config::CompactionConfig;
@@ -124,6 +124,8 @@ pub(crate) struct CleanerContext<'a> {
     /// A callback that reports the current write traffic, so that compaction can pause while producers use the disk. It
     /// also reports compaction's rate limit and whether the pass has been cancelled.
     pub traffic: &'a dyn Fn() -> ThrottleInputs,
+    /// Applies the rate limit to the passes of all cores together.
+    pub rate_limiter: &'a SharedRateLimiter,
     /// Wall clock time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
 }
@@ -344,7 +346,7 @@ impl<'a> CompactionPass<'a> {
             ),
             unpacked: BatchFilter::default(),
             yield_budget: YieldBudget::short(context.io),
-            throttle: Throttle::new(context.io, context.traffic),
+            throttle: Throttle::new(context.io, context.rate_limiter, context.traffic),
             stats: CompactionStats::default(),
             group: RewriteState::new(false),
         };

@@ -143,7 +143,7 @@ impl Compactor {
             let values = image.broker_values(&self.context.settings);
             let rate = values.text("log.cleaner.io.max.bytes.per.second").and_then(|text| text.parse::<f64>().ok());
             ThrottleInputs {
-                max_bytes_per_second: rate.unwrap_or(f64::MAX) / self.context.shards as f64,
+                max_bytes_per_second: rate.unwrap_or(f64::MAX),
                 journal_bytes: self.context.journal.written_bytes(),
                 dirtied_bytes: self.dirtied_bytes.get(),
                 is_cancelled: self.context.is_shutting_down() || log.borrow().should_cancel_compaction(),
@@ -160,6 +160,7 @@ impl Compactor {
             // A batch is held in memory twice: the original and the compacted copy.
             max_batch_bytes: (max_bytes / 5).clamp(MIN_CLEANED_BATCH_BYTES, MAX_CLEANED_BATCH_BYTES),
             traffic: &traffic,
+            rate_limiter: &self.context.rate_limiters.cleaner,
             now_ms: self
                 .context
                 .steady_clock

@@ -16,7 +16,7 @@ use futures_lite::future::or;
 
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
-use crate::io::{Instant, RateLimiter, YieldBudget};
+use crate::io::{Instant, SharedRateLimiter, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::maintenance::relocation::{MoveOutcome, Relocation, RelocationContext, remove_copy, staging_name};
 use crate::log::partition::SharedLog;
@@ -30,10 +30,10 @@ use crate::shard::storage::housekeeping::Housekeeper;
 use crate::shard::storage::max_disk::MaxDisk;
 use crate::shard::storage::removal::remove_partition_dir;
 
+/// The broker config that limits the combined rate of all moves.
+const MOVE_RATE_CONFIG: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 /// Delay before a failed log directory move is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How often a throttled move between log directories checks, while it sleeps, whether its rate limit has been raised.
-const RATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval while waiting for readers to finish with a moved log's old directory, or for obsolete files to be
 /// deleted.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -364,10 +364,16 @@ impl Moves {
         id: PartitionId,
         (number, to): (u64, usize),
     ) -> io::Result<()> {
-        let (mut limiter, mut waits) = (RateLimiter::new(self.context.io.now()), 0);
+        let is_over = || self.context.is_shutting_down() || !self.is_pending(id, number) || log.borrow().is_deleted();
+        let rate = || {
+            let image = self.context.image();
+            let rate = image.broker_values(&self.context.settings).number(MOVE_RATE_CONFIG);
+            if is_over() { SharedRateLimiter::UNLIMITED } else { rate as f64 }
+        };
+        let mut waits = 0;
         while !self.context.is_shutting_down() {
             let copied = relocation.copy_next().await?;
-            if !self.is_pending(id, number) || log.borrow().is_deleted() {
+            if is_over() {
                 break;
             }
             let Some(copied) = copied else {
@@ -385,28 +391,10 @@ impl Moves {
             // Check again, because producers and other cores' moves also fill the destination disk.
             let remaining = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
             self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, remaining, self.max_disk).await?;
-            limiter.record(copied);
-            self.throttle_move(&limiter).await;
+            self.context.io.yield_now().await;
+            self.context.rate_limiters.log_dir_moves.acquire(&self.context.io, copied, rate).await;
         }
         Ok(())
-    }
-
-    /// Sleeps as needed to stay within this shard's share of `replica.alter.log.dirs.io.max.bytes.per.second`.
-    async fn throttle_move(&self, limiter: &RateLimiter) {
-        let (seen, latest) = (self.notify.generation(), self.context.io.now() + RETRY_DELAY);
-        self.context.io.yield_now().await;
-        while self.notify.generation() == seen && self.context.io.now() < latest {
-            let rate = self
-                .context
-                .image()
-                .broker_values(&self.context.settings)
-                .number("replica.alter.log.dirs.io.max.bytes.per.second");
-            let due = limiter.ready_at(rate as f64 / self.context.shards as f64);
-            match due.since(self.context.io.now()).min(RATE_POLL_INTERVAL) {
-                Duration::ZERO => break,
-                wait => or(self.context.io.sleep(wait), self.notify.notified_since(seen)).await,
-            }
-        }
     }
 
     /// Deletes a moved log's old directory once no reader uses it.

@@ -13,17 +13,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::zip;
 
 use super::links::{Frame, Link};
-use super::throttles::Throttles;
+use super::throttles::{Credit, Throttles, acquire_follower_rate, follower_rate, leader_rate};
 use super::view;
-use crate::io::{BYTES_PER_COST, RateLimiter, YieldBudget};
+use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::reader::ReadOutcome;
+use crate::metadata::features;
 use crate::record::batch::batches;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::Shard;
+use crate::shard::message::{Reply, Request};
+use crate::version::Version;
 
 /// Target size of one replication message to a follower, in bytes. The next message is built only when less than this
 /// is waiting to be sent.
@@ -35,11 +39,6 @@ const APPEND_OVERHEAD_BYTES: usize = 128;
 const CATCH_UP_READ_BYTES: usize = 512 << 10;
 /// Delay before a failed log read for a follower is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time step of throttled replication. Each read for a throttled follower is as large as the throttle rate allows
-/// in this time, but at least one batch.
-const THROTTLE_STEP: Duration = Duration::from_millis(250);
-/// Maximum pause between sends to a throttled follower, however low the replication throttle rate is.
-const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 
@@ -75,6 +74,7 @@ enum SendOutcome {
     Nothing,
     Bytes(usize),
     NotInMemory,
+    Throttled,
 }
 
 impl Shard {
@@ -97,6 +97,7 @@ impl Shard {
                         link.due.push(id);
                     }
                     SendOutcome::NotInMemory => link.catching_up.push(id),
+                    SendOutcome::Throttled => link.throttled.push(id),
                 }
             }
             self.push_appends(link, appends);
@@ -108,7 +109,7 @@ impl Shard {
         let Some((offsets, throttles)) = self.to_send(link, id) else { return SendOutcome::Nothing };
         let chunks = match offsets.is_empty() {
             true => Some(Vec::new()),
-            false if throttles.leader_side || throttles.follower_side => None,
+            false if throttles.leader_side || throttles.follower_side => return SendOutcome::Throttled,
             false => self.context.partitions.borrow()[&id].log.borrow().read_for_follower(offsets.clone(), max_bytes),
         };
         let Some(chunks) = chunks else { return SendOutcome::NotInMemory };
@@ -185,23 +186,65 @@ impl Shard {
             link.catching_up.wait_non_empty().await;
             link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
             let Some(id) = link.catching_up.pop() else { continue };
-            if let Err(error) = self.send_piece(link, id).await {
-                tracing::error!(
-                    partition = %self.context.partition_name(id),
-                    follower = link.broker,
-                    "failed to read the log for a follower that is catching up ({error}); will retry"
-                );
-                self.with_replica(id, |it, _| {
-                    it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
-                });
+            // A partition that has become throttled moves to the other queue at the next tick.
+            if self.to_send(link, id).is_some_and(|(_, throttles)| throttles == Throttles::default()) {
+                self.send_piece(link, id, CATCH_UP_READ_BYTES).await;
             }
-            self.context.io.yield_now().await;
         }
     }
 
-    async fn send_piece(&self, link: &Link, id: PartitionId) -> io::Result<()> {
-        let now = self.context.io.now();
-        let Some((offsets, throttles)) = self.to_send(link, id) else { return Ok(()) };
+    /// Sends batches over `link` for the partitions that a replication throttle applies to, as fast as the throttles
+    /// allow. Runs for as long as the connection lasts.
+    pub(super) async fn send_throttled(self: &Rc<Shard>, link: &Link) -> io::Result<()> {
+        let (context, mut leader_credit, mut follower_credit) = (&*self.context, Credit::default(), Credit::default());
+        loop {
+            link.throttled.wait_non_empty().await;
+            let Some(id) = link.throttled.pop() else { continue };
+            let Some((_, Throttles { leader_side, follower_side })) = self.to_send(link, id) else { continue };
+            let from_leader = async |bytes| {
+                context.rate_limiters.leader.acquire(&context.io, bytes, || leader_rate(context)).await;
+                true
+            };
+            let from_follower = async |bytes| {
+                if features::version(&context.image()) < Version::V4 {
+                    acquire_follower_rate(context, link.broker, bytes).await;
+                    return true;
+                }
+                let reply = self.send_to_broker(link.broker, id, Request::AcquireFollowerRate(bytes)).await;
+                matches!(reply, Some(Reply::AcquireFollowerRate))
+            };
+            let allowed = zip(
+                leader_credit.available(leader_side.then(|| leader_rate(context)), from_leader),
+                follower_credit.available(follower_side.then(|| follower_rate(context, link.broker)), from_follower),
+            );
+            // Without credit, the next tick queues the partition again.
+            let (Some(by_leader), Some(by_follower)) = allowed.await else { continue };
+            link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
+            let sent = self.send_piece(link, id, CATCH_UP_READ_BYTES.min(by_leader).min(by_follower)).await;
+            leader_credit.spend(sent);
+            follower_credit.spend(sent);
+        }
+    }
+
+    /// Sends a partition's next durable batches: up to `max_bytes`, but at least one. Returns the bytes sent.
+    async fn send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> usize {
+        let sent = self.try_send_piece(link, id, max_bytes).await.unwrap_or_else(|error| {
+            tracing::error!(
+                partition = %self.context.partition_name(id),
+                follower = link.broker,
+                "failed to read the log for a follower that is catching up ({error}); will retry"
+            );
+            self.with_replica(id, |it, _| {
+                it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
+            });
+            0
+        });
+        self.context.io.yield_now().await;
+        sent
+    }
+
+    async fn try_send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> io::Result<usize> {
+        let Some((offsets, _)) = self.to_send(link, id) else { return Ok(0) };
         let (log, epoch) = self
             .context
             .partitions
@@ -210,62 +253,22 @@ impl Shard {
             .map(|it| (it.log.clone(), it.epoch_if_leader()))
             .expect("a partition with batches to send must exist");
         let end = offsets.end.min(log.borrow().durable_end_offset());
-        let rate_limits = self.rate_limits(link, throttles);
-        // Not durable yet, or throttled. The next tick queues the partition again.
-        if end <= offsets.start
-            || rate_limits.iter().any(|(limiter, rate)| now < limiter.get().ready_at_capped(*rate, MAX_THROTTLE_DELAY))
-        {
-            return Ok(());
+        // Not durable yet. The next tick queues the partition again.
+        if end <= offsets.start {
+            return Ok(0);
         }
-        let max_bytes = rate_limits
-            .iter()
-            .map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize)
-            .fold(CATCH_UP_READ_BYTES, usize::min);
         let found = self.fetcher.read_log_at_low_priority(&log, offsets.start, end, max_bytes, true).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
-            return Ok(());
+            return Ok(0);
         }
         let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
         let ReadOutcome::Batches(chunks) = found? else { return Err(corrupt()) };
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(corrupt)?;
         self.push_appends(link, appends);
-        // Each send restarts the limiters, so an idle link earns no credit for a burst.
-        let mut restarted = RateLimiter::new(now);
-        restarted.record(bytes as u64);
-        rate_limits.iter().for_each(|(limiter, _)| limiter.set(restarted));
-        Ok(())
-    }
-
-    /// Returns the replication throttles that apply to `link`, a connection to a follower. Each is a rate limiter with
-    /// its rate in bytes per second.
-    ///
-    /// The configured rates are for a whole broker, whose cores replicate over separate connections. Each rate is
-    /// therefore divided evenly among them.
-    fn rate_limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
-        let image = self.context.image();
-        let rate = |broker, name, links: usize| {
-            (image.values_of(broker, &self.context.settings).number(name) as f64 / links as f64).max(1.0)
-        };
-        let leader_limit = || {
-            (
-                &self.cluster().throttled,
-                rate(self.context.settings.node_id, "leader.replication.throttled.rate", self.context.shards),
-            )
-        };
-        let follower_limit = || {
-            let links =
-                self.context.shards.max(image.brokers.get(&link.broker).map_or(1, |broker| broker.shards as usize));
-            (&link.throttled, rate(link.broker, "follower.replication.throttled.rate", links))
-        };
-        throttles
-            .leader_side
-            .then(leader_limit)
-            .into_iter()
-            .chain(throttles.follower_side.then(follower_limit))
-            .collect()
+        Ok(bytes)
     }
 
     /// Handles a follower's response to an append.

@@ -18,7 +18,7 @@ use futures_lite::future::or;
 use super::rpc::{RpcRequest, RpcResponse};
 use super::{Cluster, incarnation_of};
 use crate::io::local::{self, FifoLock, Notify};
-use crate::io::{Class, Instant, RateLimiter, Stream, YieldBudget};
+use crate::io::{Class, Instant, Stream, YieldBudget};
 use crate::link::connection::{
     self, Channel, Greeting, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route, ShardPeer, ShutdownOnDrop,
 };
@@ -99,9 +99,8 @@ pub(super) struct Link {
     /// follower is so far behind that the batches must be read from disk, the partition is in `catching_up` instead.
     pub due: PartitionQueue,
     pub catching_up: PartitionQueue,
-    /// Limits the rate at which this leader pushes data to throttled replicas over this connection. It enforces the
-    /// receiving broker's `follower.replication.throttled.rate` on the sending side.
-    pub throttled: Cell<RateLimiter>,
+    /// The partitions that a replication throttle applies to. They wait separately, so that they delay no others.
+    pub throttled: PartitionQueue,
     in_flight: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_correlation_id: Cell<u64>,
 }
@@ -223,7 +222,7 @@ impl Shard {
             stats: self.context.io.stats().replication.peer(broker),
             due: PartitionQueue::default(),
             catching_up: PartitionQueue::default(),
-            throttled: Cell::default(),
+            throttled: PartitionQueue::default(),
             in_flight: RefCell::default(),
             last_correlation_id: Cell::new(0),
         });
@@ -374,7 +373,7 @@ impl Shard {
         link.outbox.set_version(own.negotiate(&peer)?);
         let send = async {
             self.probe_all(link).await;
-            or(self.send_from_memory(link), self.send_from_segments(link)).await
+            or(self.send_from_memory(link), or(self.send_from_segments(link), self.send_throttled(link))).await
         };
         let read = self.read_responses(link, &stream.0, target.incarnation);
         or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await

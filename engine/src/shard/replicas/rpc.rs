@@ -1,7 +1,7 @@
 //! The wire format of inter-broker RPC requests and responses.
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
-//! One more fetches batches from another replica to repair corrupt data.
+//! The others repair corrupt data, give a new follower the state of a tiered log, and apply a follower's throttle.
 
 use bytes::Bytes;
 
@@ -39,6 +39,7 @@ pub(super) enum RpcRequest {
     CopyRange(RepairRange),
     LogState(LogStateRequest),
     ListOffsets(Vec<ListOffset>),
+    AcquireFollowerRate(u64),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -48,6 +49,7 @@ variants!(RpcRequest {
     5 => CopyRange(range),
     #[since(V3)] 6 => LogState(request),
     #[since(V4)] 7 => ListOffsets(parts),
+    #[since(V4)] 8 => AcquireFollowerRate(bytes),
 });
 
 /// The response to an `RpcRequest`.
@@ -61,6 +63,7 @@ pub(super) enum RpcResponse {
     CopyRange(Vec<Bytes>),
     LogState(Option<Bytes>),
     ListOffsets(Vec<ListedOffset>),
+    AcquireFollowerRate,
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -71,6 +74,7 @@ variants!(RpcResponse {
     6 => CopyRange(chunks),
     #[since(V3)] 7 => LogState(state),
     #[since(V4)] 8 => ListOffsets(offsets),
+    #[since(V4)] 9 => AcquireFollowerRate,
 });
 
 impl RpcRequest {
@@ -95,6 +99,7 @@ impl RpcRequest {
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
             Request::LogState(request) => RpcRequest::LogState(request),
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
+            Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -125,6 +130,7 @@ impl RpcRequest {
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
             RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
+            RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
@@ -143,6 +149,7 @@ impl RpcResponse {
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
             Reply::LogState(state) => RpcResponse::LogState(state),
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
+            Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -159,6 +166,7 @@ impl RpcResponse {
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
             RpcResponse::LogState(state) => Reply::LogState(state),
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
+            RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }

@@ -1,11 +1,70 @@
-//! Determines which replicas are throttled, from the topic configs `leader.replication.throttled.replicas` and
-//! `follower.replication.throttled.replicas` (KIP-73).
+//! Replication throttles (KIP-73): which replicas are throttled, and how much a leader may send to them.
+//!
+//! Each connection to a follower has a [`Credit`] for the leader's rate and one for the follower's. When a credit is
+//! used up, the connection waits for more from the broker that the rate belongs to. A follower's rate therefore holds
+//! for the sum of all its leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use crate::io::SharedRateLimiter;
 use crate::metadata::configs::list;
 use crate::metadata::image::Topic;
+use crate::shard::context::ShardContext;
+
+/// Returns this broker's `leader.replication.throttled.rate`, in bytes per second.
+pub(super) fn leader_rate(context: &ShardContext) -> f64 {
+    context.image().broker_values(&context.settings).number("leader.replication.throttled.rate") as f64
+}
+
+/// Returns the `follower.replication.throttled.rate` of `broker`, in bytes per second.
+pub(super) fn follower_rate(context: &ShardContext, broker: i32) -> f64 {
+    context.image().values_of(broker, &context.settings).number("follower.replication.throttled.rate") as f64
+}
+
+/// Waits until this node's limiter for the follower rate of `broker` allows `bytes`.
+pub(in crate::shard) async fn acquire_follower_rate(context: &ShardContext, broker: i32, bytes: u64) {
+    context.rate_limiters.follower(broker).acquire(&context.io, bytes, || follower_rate(context, broker)).await;
+}
+
+/// The bytes that one connection may still send under one throttle.
+#[derive(Default)]
+pub(super) struct Credit {
+    /// Negative after a batch that was larger than the credit.
+    bytes: i64,
+    /// False if the throttle does not apply to the next send.
+    applies: bool,
+}
+
+impl Credit {
+    /// Returns how many bytes the next send may have, at least 1. `bytes_per_second` is `None` if the throttle does not
+    /// apply to that send.
+    ///
+    /// If the credit is used up, first calls `acquire` for the debt and for one burst of the rate. Returns `None` if
+    /// `acquire` returns false.
+    pub(super) async fn available(
+        &mut self,
+        bytes_per_second: Option<f64>,
+        acquire: impl AsyncFnOnce(u64) -> bool,
+    ) -> Option<usize> {
+        let limit = bytes_per_second.filter(|rate| *rate < SharedRateLimiter::UNLIMITED);
+        self.applies = limit.is_some();
+        let Some(rate) = limit else { return Some(usize::MAX) };
+        let burst = ((rate * SharedRateLimiter::BURST.as_secs_f64()) as i64).max(1);
+        if self.bytes <= 0 {
+            acquire(burst.abs_diff(self.bytes)).await.then_some(())?;
+            self.bytes = burst;
+        }
+        // The rate may have been lowered.
+        self.bytes = self.bytes.min(burst);
+        Some(self.bytes as usize)
+    }
+
+    /// Deducts the send that follows a call of [`Credit::available`].
+    pub(super) fn spend(&mut self, bytes: usize) {
+        self.bytes -= if self.applies { bytes as i64 } else { 0 };
+    }
+}
 
 /// Which replication rate limits apply to an out-of-sync follower: `leader.replication.throttled.rate`,
 /// `follower.replication.throttled.rate`, both or neither.

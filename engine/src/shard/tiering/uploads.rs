@@ -162,12 +162,13 @@ impl Uploader {
         YieldBudget::new(&self.context.io).map(ids, describe).await.into_iter().flatten().collect()
     }
 
-    /// Gives the store client this shard's share of the broker's limits. Returns the number of jobs to run at a time.
+    /// Gives the store client the broker's rate limits and this shard's share of the thread pools. Returns the number of
+    /// jobs to run at a time.
     fn apply_limits(&self) -> usize {
         let shards = self.context.shards;
         let lane = |pool: &str, rate: Option<&str>| LaneLimits {
             concurrency: (self.setting(pool) as usize).div_ceil(shards),
-            bytes_per_second: rate.map_or(f64::INFINITY, |rate| self.setting(rate) as f64 / shards as f64),
+            bytes_per_second: rate.map_or(f64::INFINITY, |rate| self.setting(rate) as f64),
         };
         let copy =
             lane("remote.log.manager.copier.thread.pool.size", Some("remote.log.manager.copy.max.bytes.per.second"));

@@ -12,10 +12,8 @@
 use std::io;
 use std::time::Duration;
 
-use crate::io::{Instant, Io, RateLimiter};
+use crate::io::{Instant, Io, SharedRateLimiter};
 
-/// How often log compaction rereads its configured I/O rate limit while it sleeps to obey that limit.
-const RATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times longer log compaction pauses than it works while producers are writing. For example, 1 ms of work is
 /// followed by a 7 ms pause.
 const PAUSE_TO_WORK_RATIO: u32 = 7;
@@ -37,7 +35,7 @@ const OWED_PER_BYTE: u64 = 8;
 /// The current values that decide how a compaction pass is throttled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ThrottleInputs {
-    /// Limit on compaction reads plus writes, in bytes per second.
+    /// Limit on the reads plus writes of all compaction passes of the broker, in bytes per second.
     pub max_bytes_per_second: f64,
     /// Total bytes written to this CPU core's journal (write-ahead log) so far. An increase tells compaction that
     /// producers are writing.
@@ -54,11 +52,7 @@ pub(crate) struct ThrottleInputs {
 pub(super) struct Throttle<'a> {
     io: &'a Io,
     traffic: &'a dyn Fn() -> ThrottleInputs,
-    /// Enforces compaction's limit on bytes read and written per second. Replaced when the configured limit changes.
-    limiter: RateLimiter,
-    /// The configured compaction I/O limit as last read, kept to detect a configuration change. 0 until compaction
-    /// first reads or writes.
-    bytes_per_second: f64,
+    limiter: &'a SharedRateLimiter,
     /// The previous sample of the throttle's inputs, taken after compaction's last read or write. Comparing it with a
     /// new sample shows how much producers wrote in between.
     seen: ThrottleInputs,
@@ -82,12 +76,15 @@ pub(super) struct Throttle<'a> {
 impl<'a> Throttle<'a> {
     /// Creates the throttle for one compaction pass. `traffic` returns the current rate limit and how much producers
     /// have written so far.
-    pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> ThrottleInputs) -> Throttle<'a> {
+    pub(super) fn new(
+        io: &'a Io,
+        limiter: &'a SharedRateLimiter,
+        traffic: &'a dyn Fn() -> ThrottleInputs,
+    ) -> Throttle<'a> {
         Throttle {
             io,
             traffic,
-            limiter: RateLimiter::new(io.now()),
-            bytes_per_second: 0.0,
+            limiter,
             seen: traffic(),
             should_pause: false,
             work_began: io.now(),
@@ -134,22 +131,12 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    async fn enforce_rate(&mut self, mut bytes: u64) -> io::Result<()> {
-        loop {
-            let traffic = (self.traffic)();
-            if traffic.is_cancelled {
-                return Err(io::Error::other("compaction was cancelled"));
-            }
-            let (now, rate) = (self.io.now(), traffic.max_bytes_per_second.max(1.0));
-            if rate != self.bytes_per_second {
-                (self.limiter, self.bytes_per_second) = (RateLimiter::new(now), rate);
-            }
-            self.limiter.record(std::mem::take(&mut bytes));
-            let until = self.limiter.ready_at(rate);
-            if now >= until {
-                return Ok(());
-            }
-            self.io.sleep_until(until.min(now + RATE_POLL_INTERVAL)).await;
-        }
+    async fn enforce_rate(&self, bytes: u64) -> io::Result<()> {
+        let rate = || match (self.traffic)() {
+            ThrottleInputs { is_cancelled: true, .. } => SharedRateLimiter::UNLIMITED,
+            ThrottleInputs { max_bytes_per_second, .. } => max_bytes_per_second,
+        };
+        self.limiter.acquire(self.io, bytes, rate).await;
+        if (self.traffic)().is_cancelled { Err(io::Error::other("compaction was cancelled")) } else { Ok(()) }
     }
 }

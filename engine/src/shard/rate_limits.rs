@@ -1,0 +1,30 @@
+//! The rate limits that Kafka defines for a whole broker.
+//!
+//! All shards draw from the same limiters, so a limit holds however the work is spread over them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::io::SharedRateLimiter;
+
+/// The rate limiters that the shards of a node share.
+#[derive(Default)]
+pub(crate) struct NodeRateLimiters {
+    /// For `leader.replication.throttled.rate`.
+    pub(super) leader: SharedRateLimiter,
+    followers: Mutex<BTreeMap<i32, Arc<SharedRateLimiter>>>,
+    /// For `log.cleaner.io.max.bytes.per.second`.
+    pub(super) cleaner: SharedRateLimiter,
+    /// For `replica.alter.log.dirs.io.max.bytes.per.second`.
+    pub(super) log_dir_moves: SharedRateLimiter,
+    /// For `remote.log.manager.copy.max.bytes.per.second` and `remote.log.manager.fetch.max.bytes.per.second`.
+    pub(super) remote: [Arc<SharedRateLimiter>; 2],
+}
+
+impl NodeRateLimiters {
+    /// Returns the limiter for the `follower.replication.throttled.rate` of `broker`. That is this node, except below
+    /// `corelog.version` 4, where each leader applies the limit of its followers.
+    pub(super) fn follower(&self, broker: i32) -> Arc<SharedRateLimiter> {
+        self.followers.lock().unwrap_or_else(PoisonError::into_inner).entry(broker).or_default().clone()
+    }
+}

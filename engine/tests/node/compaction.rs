@@ -83,6 +83,49 @@ fn a_small_log_is_compacted_too() {
     assert_eq!(left, 0, "compaction must remove all records of deleted keys");
 }
 
+/// Compaction removes the last records before an open transaction: the end of a segment, or whole segments.
+#[test]
+fn read_committed_consumer_reaches_the_last_stable_offset() {
+    for segment_bytes in ["1073741824", "1048576"] {
+        let world = Rc::new(World::new(1, Faults::none()));
+        let node = world.add_node();
+        let settings =
+            ["log.cleaner.backoff.ms", "log.retention.check.interval.ms"].map(|name| (name.to_owned(), "100".into()));
+        let config =
+            NodeConfig { settings: Settings::new(1, settings.into()).expect("valid settings"), ..TestNode::config(1) };
+        let broker =
+            Broker::start(world.clone(), node, config, 1, &[TOPIC, &[("segment.bytes", segment_bytes)]].concat());
+        broker.set_topic_config("min.cleanable.dirty.ratio", "0");
+        let append = |mut batch: BatchBuilder, key: &[u8], value: Option<&[u8]>, guard| {
+            batch.append(broker.core.io().wall_clock_ms(), Some(key), value, &[]);
+            let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard };
+            assert_eq!(broker.append(-1, vec![part])[0].error, ErrorCode::None);
+            world.run_for(Duration::from_millis(500));
+        };
+        let large = vec![1; 600_000];
+        append(BatchBuilder::new(), b"a", Some(&large), None);
+        append(BatchBuilder::new(), b"b", Some(&large), None);
+        append(BatchBuilder::new(), b"b", None, None);
+        let Verification::NeedsCoordinator(guard) = broker.verify(0, (7, 0), 0) else { panic!("nothing is open yet") };
+        append(BatchBuilder::new().producer(7, 0, 0).transactional(true), b"c", Some(b"1"), Some(guard));
+        (0..10).for_each(|key| append(BatchBuilder::new(), &[key], Some(b"1"), None));
+        assert_eq!(broker.offset_at(0, -1, true).offset, 3);
+        for min_one_batch in [true, false] {
+            let (mut position, mut records) = (0, 0);
+            for _ in 0..3 {
+                let parts = vec![broker.read_from(0, position)];
+                let part =
+                    &broker.read_parts(Read { read_committed: true, max_bytes: 1 << 20, min_one_batch, parts })[0];
+                position = each_committed(part, position, |batch| {
+                    assert!(batch.crc_ok() && batch.partition_leader_epoch() == 0);
+                    records += batch.record_count();
+                });
+            }
+            assert_eq!((position, records), (3, 1), "segment.bytes={segment_bytes}");
+        }
+    }
+}
+
 struct Workload {
     world: Rc<World>,
     node: NodeId,
@@ -394,17 +437,21 @@ fn compaction_with_retention_leaks_no_files() {
         ("retention.bytes", "500000"),
     ];
     let broker = Broker::start(world.clone(), node, config, 1, &topic);
-    for second in 0..120u32 {
+    // The usage rises and falls with each pass, whereas a leak would never fall.
+    let mut bytes = u64::MAX;
+    for second in 0..140u32 {
         let now_ms = broker.core.io().wall_clock_ms();
         let mut batch = BatchBuilder::new();
         (0..10).for_each(|key: u8| batch.append(now_ms, Some(&[key, second as u8]), Some(&[key; 4_000]), &[]));
         let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard: None };
         assert_eq!(broker.append(-1, vec![part]).remove(0).error, ErrorCode::None);
         world.run_for(Duration::from_secs(1));
+        let files = world.files(node);
+        let of_batches = files.iter().filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
+        if second >= 90 {
+            bytes = bytes.min(of_batches.map(|(_, len)| len).sum());
+        }
     }
-    let files = world.files(node);
-    let of_batches = files.iter().filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
-    let bytes: u64 = of_batches.map(|(_, len)| len).sum();
     assert!(bytes < 1_500_000, "{bytes} bytes are on disk, but retention.bytes is 500000");
 }
 

@@ -512,6 +512,10 @@ impl DiskRead {
     ) -> io::Result<SegmentRead> {
         let ReadBounds { offset, end_offset, max_bytes, at_least_one } = bounds;
         let offset = offset.max(self.segment.base_offset);
+        // Compaction has removed whole segments, and this one begins beyond the requested offsets.
+        if offset >= end_offset {
+            return Ok(SegmentRead::Found(ReadOutcome::Batches(Vec::new())));
+        }
         let (file, index) = self.open(io, opened).await?;
         // No range covers the offset: an index rebuild skipped these batches because they are corrupt.
         let Some(ranges) = self.select(&index, bounds) else {

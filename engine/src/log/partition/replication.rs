@@ -1,4 +1,4 @@
-//! Log operations for replication: reading batches for followers, and appending a leader's batches.
+//! Log operations for replication: reading batches for followers, appending a leader's batches, and covering gaps.
 //!
 //! Invariant: a follower appends contiguous offsets. Where compaction has left a gap in the leader's log, an empty
 //! filler batch covers the gap until the follower's own compaction removes it. Journal writes, segment writes and
@@ -13,7 +13,7 @@ use super::tail::Tail;
 use crate::log::journal::Journal;
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::record::BatchBuilder;
-use crate::record::batch::{BatchView, batches};
+use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
 use crate::record::crc;
 
 /// Byte range of the CRC in a batch header. The CRC covers everything after it.
@@ -55,6 +55,23 @@ impl Log {
             end = batch.last_offset() + 1;
         }
         if chunks.is_empty() { Some(offsets.end).filter(|end| *end <= self.bounds.holes) } else { Some(end) }
+    }
+
+    /// Returns where the gap ends if a read of `offsets` finds no batch: compaction has then removed all records from
+    /// the start of `offsets` up to the result. Returns `None` if an empty read would not prove that. Call this before
+    /// the read, because compaction may advance during it.
+    pub(crate) fn end_of_gap_if_empty(&self, offsets: Range<i64>) -> Option<i64> {
+        let end = self.compacted_end();
+        (offsets.start < end && end <= offsets.end.min(self.next_corrupt_offset(offsets.start))).then_some(end)
+    }
+
+    /// Builds an empty batch that moves a consumer over a compaction gap to `end`. It has the leader epoch of the
+    /// removed record before `end`, because consumers validate their position against that epoch (KIP-320).
+    pub(crate) fn gap_batch(&self, end: i64) -> Bytes {
+        let mut batch = filler(1);
+        set_base_offset(&mut batch, end - 1);
+        set_leader_epoch(&mut batch, self.leader_epochs().epoch_of(end - 1).unwrap_or(-1));
+        batch.into()
     }
 
     /// Appends a batch from the leader. The batch must start at the log end offset, and the journal must have capacity

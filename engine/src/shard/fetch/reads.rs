@@ -166,6 +166,7 @@ impl Fetcher {
                 return self.read_remote(from.id, bounds, read_committed, frame);
             }
             let removed_below = log.borrow().tombstones_removed_below();
+            let gap_end = log.borrow().end_of_gap_if_empty(from.offset..bound);
             let found = self.read_log_at_low_priority(&log, from.offset, bound, max_bytes, at_least_one).await;
             match self.check_read_still_valid(&log, epoch, from.offset) {
                 // The segment was evicted during the read.
@@ -179,6 +180,14 @@ impl Fetcher {
                 Ok(ReadOutcome::Corrupt) => return ReadPart::rejected(ErrorCode::CorruptMessage),
                 Err(error) => return read_failed(from, &log, &error),
             };
+            // A consumer advances only over batches, so it would stay below the end offset that it is told.
+            if let Some(end) = gap_end.filter(|_| records.is_empty()) {
+                let batch = log.borrow().gap_batch(end);
+                return match at_least_one || batch.len() <= max_bytes {
+                    true => ReadPart { records: vec![batch], ..frame },
+                    false => ReadPart { exceeds_limit: true, ..frame },
+                };
+            }
             let part = match read_committed {
                 true => self.with_aborted(from, &log, records, &frame).await,
                 false => ReadPart { records, ..frame.clone() },

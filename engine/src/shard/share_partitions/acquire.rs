@@ -297,8 +297,8 @@ fn span(batch: &BatchView<'_>) -> Span {
     Span { first: batch.base_offset(), last: batch.last_offset() }
 }
 
-/// Returns the offset ranges that must not be delivered: control batches, and batches of the aborted `transactions`,
-/// which are given as (producer id, first offset).
+/// Returns the offset ranges that must not be delivered: control batches, empty batches, and batches of the aborted
+/// `transactions`, which are given as (producer id, first offset).
 ///
 /// Kafka does deliver control batches. But librdkafka does not acknowledge one that arrives by itself, which stalls the
 /// partition until the delivery count limit is reached.
@@ -316,7 +316,9 @@ fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, 
                 open.remove(&batch.producer_id());
             }
             found.push(span(&batch));
-        } else if batch.attributes().is_transactional() && open.contains(&batch.producer_id()) {
+        } else if batch.record_count() == 0
+            || batch.attributes().is_transactional() && open.contains(&batch.producer_id())
+        {
             found.push(span(&batch));
         }
     }
@@ -383,6 +385,8 @@ mod tests {
         let firsts = |transactions| hidden(views(), transactions).iter().map(|span| span.first).collect::<Vec<_>>();
         assert_eq!(firsts(&[(7, 0), (8, 6)]), [0, 6, 8, 12, 13]);
         assert_eq!(firsts(&[]), [8, 12, 13]);
+        let empty = crate::log::partition::replication::filler(3);
+        assert_eq!(hidden(batches(&empty).map_while(Result::ok), &[]), [Span { first: 0, last: 2 }]);
     }
 
     #[test]

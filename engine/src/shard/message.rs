@@ -52,6 +52,9 @@ pub enum Request {
     AcquireFollowerRate(u64),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
+    /// Reports batches whose verification has failed with a retriable error, so that the partitions let no later batch
+    /// of the producer overtake the retry.
+    RecordRejections(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
     WriteMarkers(Vec<MarkerPart>),
     /// Lists the active producers of each partition.
@@ -115,7 +118,9 @@ impl Request {
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::CopyRange(range) => is_own(range.id),
             Request::LogState(request) => is_own(request.id),
-            Request::VerifyTransactions(parts) => parts.iter().all(|part| is_own(part.id)),
+            Request::VerifyTransactions(parts) | Request::RecordRejections(parts) => {
+                parts.iter().all(|part| is_own(part.id))
+            }
             Request::WriteMarkers(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::DescribeProducers(ids) => ids.iter().all(|id| is_own(*id)),
             Request::Coordinate(id, _) | Request::CoordinateInTransaction(id, ..) => is_own(*id),
@@ -163,6 +168,8 @@ pub enum Reply {
     AcquireFollowerRate,
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
+    /// One entry per partition.
+    RecordRejections(Vec<()>),
     /// One error code per marker, in request order; `NONE` on success.
     WriteMarkers(Vec<ErrorCode>),
     /// One result per partition, in request order.

@@ -452,6 +452,9 @@ impl Shard {
             Request::VerifyTransactions(parts) => {
                 self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }
+            Request::RecordRejections(parts) => {
+                self.respond_per_part(parts, reply, Shard::record_unverified, Reply::RecordRejections)
+            }
             Request::WriteMarkers(parts) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });

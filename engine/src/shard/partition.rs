@@ -421,6 +421,11 @@ impl Partition {
         }
     }
 
+    /// Like [`Partition::record_rejection`], for a batch whose transaction could not be verified.
+    pub(super) fn record_unverified(&mut self, request: &VerifyTransaction) {
+        self.role.rejections.record(request.producer_id, request.epoch, request.first_sequence);
+    }
+
     /// Converts a validation failure into a produce result.
     pub(crate) fn rejected(&self, rejection: Rejected) -> Produced {
         tracing::debug!(partition = &*self.name, "rejected invalid batch: {}", rejection.detail);
@@ -566,6 +571,9 @@ impl Partition {
                         return rejected(error);
                     }
                     if let Err(error) = self.check_transaction(&mut log, &incoming, guard) {
+                        if error.retriable() {
+                            self.role.rejections.record(producer.id, producer.epoch, producer.base_sequence);
+                        }
                         return rejected(error);
                     }
                     self.role.rejections.clear(producer.id);

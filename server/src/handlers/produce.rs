@@ -295,6 +295,7 @@ async fn verify(
         true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
         false => verification::verify(broker, transactional_id, operation, &wanted).await?,
     };
+    verification::record_rejections(broker, operation, &wanted, &verified).await?;
     for (position, verified) in positions.into_iter().zip(verified) {
         match verified {
             Ok(guard) => parts[position].guard = guard,

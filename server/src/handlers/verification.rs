@@ -53,6 +53,18 @@ pub struct TransactionalAppend {
     pub first_sequence: i32,
 }
 
+impl TransactionalAppend {
+    fn to_request(self, operation: Operation) -> VerifyTransaction {
+        VerifyTransaction {
+            id: self.id,
+            producer_id: self.producer.id,
+            epoch: self.producer.epoch,
+            first_sequence: self.first_sequence,
+            bumps_epoch: operation == Operation::Add,
+        }
+    }
+}
+
 /// The result of checking, before an append, that the partition is part of the producer's transaction (KIP-890).
 ///
 /// - `Ok(Some(guard))`: this is the transaction's first append to the partition. The guard is a token that becomes
@@ -94,6 +106,26 @@ pub async fn verify(
     Ok(verified)
 }
 
+/// Reports to their partitions the batches in `wanted` that the producer will send again because of their result in
+/// `verified`. The batches in flight after them then get a retriable error, and not OUT_OF_ORDER_SEQUENCE_NUMBER.
+///
+/// # Errors
+/// If the node is shutting down.
+pub async fn record_rejections(
+    broker: &Broker,
+    operation: Operation,
+    wanted: &[TransactionalAppend],
+    verified: &[Verified],
+) -> Result<(), ConnectionError> {
+    let mut fan_out = FanOut::new(broker);
+    for (position, (wanted, result)) in wanted.iter().zip(verified).enumerate() {
+        if result.is_err_and(|error| error.retriable()) {
+            fan_out.add(wanted.id, position, wanted.to_request(operation));
+        }
+    }
+    fan_out.send(Request::RecordRejections, results!(RecordRejections)).await.map(drop)
+}
+
 /// Returns the value of `transaction.partition.verification.enable`. If true, the broker asks the coordinator whether a
 /// client has added a partition to its transaction before writing to it.
 ///
@@ -111,14 +143,7 @@ async fn check_partitions(
 ) -> Result<Vec<Verified>, ConnectionError> {
     let mut fan_out = FanOut::new(broker);
     for (position, wanted) in wanted.iter().enumerate() {
-        let part = VerifyTransaction {
-            id: wanted.id,
-            producer_id: wanted.producer.id,
-            epoch: wanted.producer.epoch,
-            first_sequence: wanted.first_sequence,
-            bumps_epoch: operation == Operation::Add,
-        };
-        fan_out.add(wanted.id, position, part);
+        fan_out.add(wanted.id, position, wanted.to_request(operation));
     }
     let mut verified = vec![Ok(None); wanted.len()];
     for (position, result) in fan_out.send(Request::VerifyTransactions, results!(VerifyTransactions)).await? {

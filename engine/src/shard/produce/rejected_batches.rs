@@ -1,4 +1,5 @@
-//! Preserves producer ordering after a batch is rejected with a retriable error (out of space, or not the leader).
+//! Preserves producer ordering after a batch is rejected with a retriable error: the disk is full, the broker is not the
+//! leader, too few replicas are in sync, or the transaction cannot be verified yet.
 //!
 //! As in Kafka, a log accepts any sequence number from a producer it does not know. If the first of several in-flight
 //! batches hits a full disk and the second finds space, the second would be appended and the retry of the first could
@@ -7,7 +8,7 @@
 //!
 //! The batches in flight after the rejected one also get a retriable error. Given Kafka's
 //! `OUT_OF_ORDER_SEQUENCE_NUMBER`, librdkafka would bump its epoch and resend every unacknowledged batch, including
-//! ones already stored.
+//! ones already stored. A transactional producer would have to abort its transaction.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -79,6 +79,26 @@ impl Writer {
         self.coordinator
     }
 
+    /// Adds the topic's partitions to the transaction. Requires an odd-numbered writer and no faults.
+    pub(super) async fn enlist(&mut self) {
+        self.retry(async |it| it.add_partitions().await).await.expect("the partitions are added");
+    }
+
+    pub(super) async fn refresh_metadata(&mut self) {
+        self.router.back_off().await;
+    }
+
+    /// Sends the transaction's batch with the index `batch` to partition 0, and returns the first response.
+    pub(super) async fn send_batch(&mut self, batch: i32) -> ErrorCode {
+        self.sequence = batch * RECORDS as i32;
+        loop {
+            match self.produce(0, 0).await {
+                Ok(error) => return error,
+                Err(ConnectionLost) => self.router.back_off().await,
+            }
+        }
+    }
+
     /// Commits or aborts the open transaction. Requires that no faults are active.
     pub(super) async fn finish(mut self, committed: bool) {
         self.retry(async |it| it.end(committed).await).await.expect("the transaction ends");

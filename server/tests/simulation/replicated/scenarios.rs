@@ -381,3 +381,40 @@ fn lagging_node_does_not_authorize_changes_with_stale_acls() {
         );
     });
 }
+
+/// librdkafka has up to five batches in flight. If one after the first gets OUT_OF_ORDER_SEQUENCE_NUMBER, a
+/// transactional producer must abort.
+#[test]
+fn batch_after_failed_verification_gets_retriable_error() {
+    let prepare = |cluster: &Cluster, clients: &Clients| {
+        cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
+        clients.min_insync.set(1);
+        clients.stop();
+    };
+    run_scenario(1, 3, &[Topic::Short], prepare, |cluster, clients, nemesis| {
+        let (client, world) = (ScenarioClient { cluster, clients, partition_id: (Topic::Short, 0) }, &cluster.world);
+        let shared = clients.clone();
+        let (mut writer, coordinator) = world.block_on(cluster.clients, move |io| async move {
+            let mut writer = Writer::new(shared.router(io, 0), Topic::Short, 1);
+            let coordinator = writer.begin().await;
+            writer.enlist().await;
+            (writer, coordinator)
+        });
+        client.move_to(if coordinator == 1 { &[2] } else { &[1] }, 1);
+        let killer = world.killer(cluster.brokers()[coordinator as usize - 1].broker);
+        let errors = world.block_on(cluster.clients, move |io| async move {
+            writer.refresh_metadata().await;
+            killer.kill();
+            let mut errors = vec![writer.send_batch(0).await];
+            // Another broker becomes the coordinator before the second batch arrives.
+            io.sleep(ms(6_000)).await;
+            for batch in [1, 0, 1, 3] {
+                errors.push(writer.send_batch(batch).await);
+            }
+            errors
+        });
+        let (retriable, accepted) = (ErrorCode::NotEnoughReplicas, ErrorCode::None);
+        assert_eq!(errors, [retriable, retriable, accepted, accepted, ErrorCode::OutOfOrderSequenceNumber]);
+        nemesis.start_all();
+    });
+}

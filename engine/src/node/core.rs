@@ -126,6 +126,9 @@ pub struct ShardRecovery {
     /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch. Used to detect
     /// a wrong clock at startup.
     pub(super) clock_s: u32,
+    /// True if the disk is still too full for the startup reserves, which the previous run had reduced. No shard may
+    /// then take its normal reserve, because that would leave the others too little.
+    pub(super) keeps_reserve_reduced: bool,
     pub(super) locations: PartitionLocations,
     /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,

@@ -262,6 +262,9 @@ impl Core {
         }
         shard.housekeeper.write_checkpoint(replay_from).await?;
         journal.enforce_file_limit();
+        if start.keeps_reserve_reduced {
+            shard.health.reduce_reserve();
+        }
         *self.0.shard.borrow_mut() = Some(shard);
         Ok(())
     }

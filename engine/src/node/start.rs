@@ -272,10 +272,11 @@ impl Core {
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
         let limits = self.config().copy_limits();
-        let (mut has_released, mut failed) = (false, None);
+        let (mut has_released, mut was_reduced, mut failed) = (false, false, None);
         for journal in &journals {
             let file_bytes = self.config().journal_file_bytes(Some(journal));
             let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, limits, file_bytes).await;
+            was_reduced |= reserve.was_reduced();
             match reserve.release_if_needed(shards).await {
                 Ok(released) => has_released |= released,
                 Err(error) => failed = Some((&journal.dir, error)),
@@ -310,6 +311,7 @@ impl Core {
             logs: Vec::new(),
             has_unknown_loss,
             clock_s,
+            keeps_reserve_reduced: was_reduced && has_released,
             locations: locations.for_shard(shard, shards),
             sender,
             node_events: node_events.clone(),

@@ -251,6 +251,17 @@ impl Journal {
         self.state.borrow().files.full.len() + 1
     }
 
+    /// Returns true if a file is ready for when the current one is full.
+    pub(crate) fn has_spare_file(&self) -> bool {
+        !self.state.borrow().files.free.is_empty()
+    }
+
+    /// Returns true if only a checkpoint can give the journal its next file, because none can be created.
+    pub(crate) fn must_reuse_file(&self) -> bool {
+        let files = &self.state.borrow().files;
+        files.free.is_empty() && files.create_error.is_some() && !files.full.is_empty()
+    }
+
     /// Allows the journal files with sequence numbers below `file_sequence` to be overwritten.
     ///
     /// Any of their data that is still needed must already be durable elsewhere. The caller must also have recorded on

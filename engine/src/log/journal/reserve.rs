@@ -6,6 +6,10 @@
 //! A preallocated file next to the journal therefore holds the space that recovery needs. If free space is short,
 //! startup removes that file before recovery and recreates it afterwards. Empty files reserve inodes in the same way.
 //!
+//! The reserve normally covers the most that a startup may have to copy. While producers are rejected, it can be
+//! *reduced* to cover only the records that the journal actually holds. The freed space lets the journal drain, so that
+//! groups can go on committing offsets on a disk that another program has filled.
+//!
 //! Invariant: while less than the full amount is reserved, only operations that free disk space may allocate any.
 
 use std::cell::Cell;
@@ -16,7 +20,8 @@ use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::{Io, OpenMode};
 use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
-const NAME: &str = "reserve";
+/// The name of the placeholder file.
+pub(crate) const NAME: &str = "reserve";
 /// How many empty files the broker creates to reserve inodes for its next startup. If the disk runs out of inodes,
 /// startup deletes these files so that it can create its own. It needs one inode per journal file, plus four for
 /// checkpoints.
@@ -54,6 +59,11 @@ impl CopyLimits {
     pub(crate) fn reserve_bytes(self, file_bytes: u64) -> u64 {
         startup_bytes(self.undrained, file_bytes) + self.bypassed_bytes(file_bytes).next_multiple_of(file_bytes)
     }
+
+    /// Returns the size of the file that holds [`CopyLimits::reserve_bytes`].
+    pub(crate) fn placeholder_bytes(self, file_bytes: u64) -> u64 {
+        self.reserve_bytes(file_bytes) + UNIT_BYTES
+    }
 }
 
 /// Disk space that one journal sets aside in a placeholder file, so that the next startup can recover even on a full
@@ -64,6 +74,8 @@ pub(crate) struct StartupReserve {
     /// The bytes to reserve for journal files and a checkpoint of ordinary size.
     bytes: Cell<u64>,
     limits: CopyLimits,
+    /// The lower limits that apply instead of `limits` while the reserve is reduced.
+    reduced: Cell<Option<CopyLimits>>,
     /// Bytes of disk space reserved for a large checkpoint, on top of the standard allowance
     /// [`CHECKPOINT_RESERVE_BYTES`]. The next startup must be able to write that checkpoint even on a full disk. Zero
     /// if the standard allowance is enough.
@@ -84,6 +96,7 @@ impl StartupReserve {
             dir: dir.to_owned(),
             bytes: Cell::new(bytes + UNIT_BYTES),
             limits: CopyLimits::default(),
+            reduced: Cell::default(),
             large_checkpoint: Cell::default(),
             needs_growth: Cell::default(),
             held: Cell::default(),
@@ -101,6 +114,7 @@ impl StartupReserve {
             && let Ok(kept) = file.len().await
         {
             reserve.large_checkpoint.set(kept.saturating_sub(reserve.bytes.get()));
+            reserve.held.set(kept);
         }
         reserve
     }
@@ -114,13 +128,45 @@ impl StartupReserve {
         }
     }
 
+    /// Returns the limits that the reserve has to cover now.
     pub(crate) fn limits(&self) -> CopyLimits {
-        self.limits
+        self.reduced.get().unwrap_or(self.limits)
+    }
+
+    /// Lets the reserve cover only `limits`, if they need less space than the normal ones. Otherwise ends a reduction.
+    /// [`StartupReserve::replenish`] applies the change.
+    pub(crate) fn reduce_to(&self, limits: CopyLimits, file_bytes: u64) {
+        let is_less = limits.reserve_bytes(file_bytes) < self.limits.reserve_bytes(file_bytes);
+        self.reduced.set(is_less.then_some(limits));
+    }
+
+    /// Ends a reduction. [`StartupReserve::replenish`] applies the change.
+    pub(crate) fn end_reduction(&self) {
+        self.reduced.set(None);
+    }
+
+    pub(crate) fn is_reduced(&self) -> bool {
+        self.reduced.get().is_some()
+    }
+
+    /// Returns the bytes that the end of the current reduction will take from the disk; 0 if there is no reduction.
+    pub(crate) fn released_bytes(&self, file_bytes: u64) -> u64 {
+        self.limits.reserve_bytes(file_bytes).saturating_sub(self.limits().reserve_bytes(file_bytes))
+    }
+
+    /// Returns the normal size of the reserve in bytes, without the addition for a large checkpoint.
+    pub(crate) fn normal_bytes(&self, file_bytes: u64) -> u64 {
+        self.limits.placeholder_bytes(file_bytes)
+    }
+
+    /// Returns true if the file that [`StartupReserve::from_existing`] found is clearly smaller than its normal size.
+    pub(crate) fn was_reduced(&self) -> bool {
+        (1..self.bytes.get().saturating_sub(2 * UNIT_BYTES)).contains(&self.held.get())
     }
 
     /// Sets the amount to reserve for a journal whose files have `file_bytes`. [`StartupReserve::replenish`] applies it.
     pub(crate) fn expect_journal_files(&self, file_bytes: u64) {
-        self.bytes.set(self.limits.reserve_bytes(file_bytes) + UNIT_BYTES);
+        self.bytes.set(self.limits().placeholder_bytes(file_bytes));
     }
 
     /// Returns true if the disk space needed for the next startup has grown since it was last allocated.
@@ -153,6 +199,7 @@ impl StartupReserve {
     /// Removes the placeholder files that hold disk space and inodes for startup. Returns true if any existed.
     pub(crate) async fn release(&self) -> io::Result<bool> {
         let mut existed = false;
+        self.held.set(0);
         for path in self.empty_files().chain([self.dir.join(NAME)]) {
             match self.io.remove_file(&path).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -249,7 +296,7 @@ impl StartupReserve {
             }
         }
         self.held.set(held);
-        if held > before {
+        if held != before {
             file.sync().await?;
             self.io.sync_dir(&self.dir).await?;
         }

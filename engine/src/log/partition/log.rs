@@ -905,7 +905,7 @@ impl Log {
         if end == from {
             return;
         }
-        self.undrained.sub(bytes);
+        self.undrained.on_drained(bytes);
         self.forward_copies = 0;
         self.aborted.retain(|aborted| aborted.last_offset >= end);
         self.drained_end_offset = end;
@@ -1297,7 +1297,7 @@ impl Log {
         }
         let count = self.aborted.iter().take_while(|entry| entry.last_offset < end_offset).count();
         let aborted: Vec<AbortedTransaction> = self.aborted.drain(..count).collect();
-        self.undrained.sub(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
+        self.undrained.on_drained(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
         self.forward_copies = 0;
         let active = self.segments.active.as_mut().expect("the active segment is still open after a write");
         active.appended(chunks, write);

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 /// The total bytes of a core's logs that are not yet in a segment. Clones share the counters.
 #[derive(Clone, Default)]
-pub(crate) struct UndrainedTotal(Rc<[Cell<usize>; 3]>);
+pub(crate) struct UndrainedTotal(Rc<[Cell<usize>; 4]>);
 
 impl UndrainedTotal {
     /// Returns the bytes that are in the journal but not yet in a segment, including those of logs whose segments
@@ -29,6 +29,16 @@ impl UndrainedTotal {
     /// and are not included in `bytes`.
     pub(crate) fn direct(&self) -> usize {
         self.0[2].get()
+    }
+
+    /// Returns the bytes that have been drained but that no checkpoint covers. A startup would still have to copy them.
+    pub(crate) fn uncheckpointed(&self) -> usize {
+        self.0[3].get()
+    }
+
+    /// Records a durable checkpoint. `bytes` is the value of [`UndrainedTotal::uncheckpointed`] when it began.
+    pub(crate) fn on_checkpoint(&self, bytes: usize) {
+        self.0[3].update(|total| total - bytes);
     }
 }
 
@@ -69,6 +79,12 @@ impl Undrained {
         );
         self.bytes -= bytes;
         total.set(total.get() - bytes);
+    }
+
+    /// Like [`Undrained::sub`], for bytes that remain in the journal until the next checkpoint.
+    pub(super) fn on_drained(&mut self, bytes: usize) {
+        self.sub(bytes);
+        self.total.0[3].update(|total| total + bytes);
     }
 
     /// Sets how many bytes of this log are waiting to be written directly to its segment, bypassing the journal.

@@ -14,6 +14,7 @@ use super::LogStore;
 use super::max_disk::MaxDisk;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
+use crate::limits::disk_full_threshold;
 use crate::log::journal::reserve::{CopyLimits, StartupReserve};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
@@ -34,6 +35,8 @@ pub(crate) struct DiskHealth {
     /// True if the journal's disk has too little space to write the journaled records to segments, or to restart the
     /// broker.
     disk_full: Cell<bool>,
+    /// True if internal records have asked for space on the full disk since the last [`DiskHealth::adjust_reserve`].
+    has_internal_demand: Cell<bool>,
     /// Notified when a disk fills up or the shard stops, so that waiting appends can be rejected.
     notify: Notify,
     /// Disk space set aside so that the broker can restart even if the disk is full.
@@ -54,6 +57,7 @@ impl DiskHealth {
             context: context.clone(),
             store: store.clone(),
             disk_full: Cell::default(),
+            has_internal_demand: Cell::default(),
             notify: Notify::default(),
             reserve,
             max_disk,
@@ -91,10 +95,63 @@ impl DiskHealth {
     /// - The disk space reserved for a restart is still sufficient.
     /// - Records not yet written to segments use less than twice their normal memory limit. The extra allowance is
     ///   needed because producers may have used up the normal one.
+    ///
+    /// On a full disk, the call also lets housekeeping know that such records need space.
     pub(in crate::shard) fn accepts_internal_appends(&self) -> bool {
         let is_running = !self.context.failure.is_set() && !self.context.stopping.get();
-        let has_memory = self.store.tails.undrained() < 2 * self.store.tails.undrained_limit();
-        is_running && (!self.disk_full.get() || self.has_space_to_restart() && has_memory)
+        self.has_internal_demand.set(self.disk_full.get());
+        is_running && (!self.disk_full.get() || self.fits_internal_records())
+    }
+
+    fn fits_internal_records(&self) -> bool {
+        self.has_space_to_restart() && self.store.tails.undrained() < 2 * self.store.tails.undrained_limit()
+    }
+
+    /// Reduces the startup reserve if internal records are about to be rejected on a full disk, and keeps a reduced
+    /// reserve in step with the journal's contents. [`DiskHealth::ensure_startup_reserve`] applies the change.
+    ///
+    /// Returns true if drained records should be checkpointed at once, because that lets the reserve shrink.
+    pub(super) fn adjust_reserve(&self) -> bool {
+        let is_short = || !self.context.journal.has_spare_file() || !self.fits_internal_records();
+        let is_needed = self.reserve.is_reduced() || self.has_internal_demand.take() && is_short();
+        // A batch with a file of its own needs more space at startup than the limits express.
+        if !self.disk_full.get() || !is_needed || self.context.journal.has_full_large_file() {
+            return false;
+        }
+        self.reduce_reserve();
+        true
+    }
+
+    /// Lets the startup reserve cover only the batches that a startup would copy now, and a margin for internal
+    /// records. Producers are rejected until the reserve has its normal size again.
+    pub(crate) fn reduce_reserve(&self) {
+        let (file_bytes, queued) = (self.context.journal.file_bytes(), self.store.tails.undrained_total().direct());
+        let extents: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
+        let undrained = 2 * self.bytes_to_replay() + file_bytes / 4;
+        self.reserve.reduce_to(CopyLimits { undrained, bypassed: extents + queued as u64 }, file_bytes);
+        if self.reserve.is_reduced() {
+            self.mark_disk_full("the space reserved for the next startup is needed for internal topics");
+        }
+    }
+
+    /// Returns an upper limit on the bytes of batches that a startup would have to copy now.
+    fn bytes_to_replay(&self) -> u64 {
+        let total = self.store.tails.undrained_total();
+        (total.bytes() + total.direct() + total.uncheckpointed()) as u64
+    }
+
+    /// Ends a reduction of the startup reserve if that leaves the disk its normal margin. Returns false if the reserve
+    /// stays reduced.
+    async fn try_end_reduction(&self) -> bool {
+        if self.reserve.is_reduced()
+            && let Ok(space) = self.context.io.disk_space(&self.store.journal_disk.dir).await
+        {
+            let released = self.reserve.released_bytes(self.context.journal.file_bytes());
+            if space.bytes_available >= released + disk_full_threshold(space.bytes) {
+                self.reserve.end_reduction();
+            }
+        }
+        !self.reserve.is_reduced()
     }
 
     /// Handles the result of a background disk operation:
@@ -104,7 +161,12 @@ impl DiskHealth {
     /// - On success, a disk marked as full is marked as usable again if it has enough space.
     pub(super) async fn handle_io_error(&self, operation: &str, result: io::Result<()>) {
         let Err(error) = result else {
-            if self.disk_full.get() && self.ensure_startup_reserve().await && self.has_space_to_drain().await {
+            if self.disk_full.get()
+                && self.try_end_reduction().await
+                && self.ensure_startup_reserve().await
+                && self.has_space_to_drain().await
+                && !self.reserve.is_reduced()
+            {
                 self.mark_disk_usable();
             }
             return;
@@ -147,7 +209,7 @@ impl DiskHealth {
         let allowed = |bytes| self.max_disk.map_or(u64::MAX, |limit| limit.bytes_on(bytes));
         let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(allowed(space.bytes)));
         let file_bytes = request.affordable(free_bytes, self.context.shards);
-        if file_bytes > journal.file_bytes() {
+        if file_bytes > journal.file_bytes() && !self.reserve.is_reduced() {
             self.reserve.expect_journal_files(file_bytes);
             if self.reserve.replenish().await.is_ok() {
                 return journal.grow(file_bytes);
@@ -177,8 +239,11 @@ impl DiskHealth {
     /// At startup, records that exist only in the write-ahead journal are copied into new journal files. The estimate
     /// allows twice their size, because large batches can leave each file half empty.
     fn has_space_to_restart(&self) -> bool {
-        let undrained = self.store.tails.undrained_total().bytes();
-        let limits = CopyLimits { undrained: 2 * undrained as u64, ..self.reserve.limits() };
+        let undrained = match self.reserve.is_reduced() {
+            true => self.bytes_to_replay(),
+            false => self.store.tails.undrained_total().bytes() as u64,
+        };
+        let limits = CopyLimits { undrained: 2 * undrained, ..self.reserve.limits() };
         self.reserve.held() >= limits.reserve_bytes(self.context.journal.file_bytes())
     }
 

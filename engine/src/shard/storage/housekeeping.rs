@@ -147,6 +147,7 @@ impl Housekeeper {
             if self.context.io.now() >= next_expiration {
                 next_expiration = self.context.io.now() + self.expire_producers();
             }
+            let is_short_of_space = self.health.adjust_reserve();
             // Do not drain unless the startup reserve is secured, or the drain could use the disk space that the next
             // startup needs.
             let has_reserve = !self.health.is_disk_full() && !self.health.reserve().needs_growth();
@@ -168,11 +169,15 @@ impl Housekeeper {
             self.outdated.borrow_mut().extend(old);
             let is_journal_filling = has_many_extents
                 || self.context.journal.has_full_large_file()
+                || self.context.journal.must_reuse_file()
                 || self.context.journal.files_in_use() > JOURNAL_FILES / 4
                 || self.context.journal.written_bytes() - self.checkpointed.get() > self.max_replay_bytes;
             let can_delete = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
             let is_requested = self.last_durable.get() < self.last_requested.get();
-            if (is_journal_filling && has_space || can_delete || is_requested) && self.try_checkpoint(can_delete).await
+            let frees_space =
+                can_delete || is_short_of_space && self.store.tails.undrained_total().uncheckpointed() > 0;
+            if (is_journal_filling && has_space || frees_space || is_requested)
+                && self.try_checkpoint(frees_space).await
             {
                 // Give deletion as much time as the drains took, so that it keeps up with file creation.
                 self.remove_outdated(self.context.io.now().since(began).max(REMOVAL_TIME_SLICE)).await;
@@ -212,8 +217,8 @@ impl Housekeeper {
 
     /// Tries to write a checkpoint and returns true on success.
     ///
-    /// Set `frees_space` if the checkpoint will allow old segments to be deleted. On a full disk, such a checkpoint may
-    /// use the space that is otherwise reserved for restarting the broker.
+    /// Set `frees_space` if the checkpoint will allow old segments to be deleted or the startup reserve to shrink. On a
+    /// full disk, such a checkpoint may use the space that is otherwise reserved for restarting the broker.
     async fn try_checkpoint(self: &Rc<Self>, frees_space: bool) -> bool {
         let made = self.make_checkpoint(frees_space).await;
         let is_made = made.is_ok();
@@ -592,7 +597,7 @@ impl Housekeeper {
         let all = checkpoint.needs_snapshot();
         self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
-        let removed = self.removal.uncheckpointed();
+        let (removed, drained) = (self.removal.uncheckpointed(), self.store.tails.undrained_total().uncheckpointed());
         let changed = if all { logs(&self.context.partitions.borrow()) } else { self.store.dirty_logs.changed() };
         let (mut records, mut open) = (Vec::with_capacity(changed.len()), Vec::new());
         let yield_budget = YieldBudget::new(&self.context.io);
@@ -630,6 +635,7 @@ impl Housekeeper {
         self.removal.mark_checkpointed(removed.len());
         changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
         self.store.dirty_logs.on_checkpoint();
+        self.store.tails.undrained_total().on_checkpoint(drained);
         self.checkpointed.set(written);
         assert!(
             self.last_durable.get() < self.last_started.get(),

@@ -159,6 +159,11 @@ impl NodeConfig {
         self.journal_file_bytes(None) * (JOURNAL_FILES * self.shards) as u64
     }
 
+    /// Returns the initial total size of the startup reserves of all shards, in bytes.
+    pub(super) fn all_reserve_bytes(&self) -> u64 {
+        self.copy_limits().placeholder_bytes(self.journal_file_bytes(None)) * self.shards as u64
+    }
+
     /// Returns the limits on the batches that a shard's next startup has to copy.
     pub(super) fn copy_limits(&self) -> CopyLimits {
         let memory = self.core_memory_bytes();

@@ -26,7 +26,7 @@ use super::journal_dir::JournalDir;
 use super::losses::{Losses, Resolution};
 use super::meta_properties::{self, Directories};
 use super::strays::{DirScan, PartitionLocations};
-use super::{ChosenClusterId, StartError, identity};
+use super::{ChosenClusterId, JournalLocation, StartError, identity};
 use crate::io::{Class, File};
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
@@ -95,6 +95,20 @@ impl Core {
         Ok(emptied.first().copied())
     }
 
+    /// Returns true if any directory of this node has a journal, which shows that the node has run as a broker.
+    async fn has_journals(&self) -> bool {
+        let separate = match &self.config().journal_location {
+            JournalLocation::Separate(dir) | JournalLocation::Retiring(dir) => Some(dir),
+            JournalLocation::DataDirs => None,
+        };
+        for dir in self.config().data_dirs.iter().chain(separate) {
+            if recovery::journals(self.io(), &journals_dir(dir)).await.is_ok_and(|found| !found.is_empty()) {
+                return true;
+            }
+        }
+        false
+    }
+
     fn hold_locks(&self, lock_files: Vec<File>) {
         let io = self.io().clone();
         self.io().spawn(Class::Background, async move {
@@ -121,7 +135,10 @@ impl Core {
     async fn start_broker(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
-        config.max_disk.map_or(Ok(()), |limit| limit.check(config.all_journal_bytes())).map_err(StartError)?;
+        if let Some(limit) = config.max_disk {
+            let has_run = self.has_journals().await;
+            limit.check(config.all_journal_bytes(), config.all_reserve_bytes(), has_run).map_err(StartError)?;
+        }
         let emptied = self.find_emptied_dir().await?;
         let cluster_id = meta_properties::chosen_cluster_id(io, config).await?;
         let lock_files = self.claim_data_dirs().await?;

@@ -578,8 +578,12 @@ pub enum DiskRequest {
 pub enum DiskReply {
     /// The shard's disk usage.
     Usage {
-        /// Total size of the shard's records and of its journal, in bytes.
-        bytes: u64,
+        /// The disk space of the shard's records in bytes, including preallocation and the next compaction output.
+        record_bytes: u64,
+        /// The size of the shard's journal once all its files exist, in bytes.
+        journal_bytes: u64,
+        /// The normal size of the shard's startup reserve, in bytes.
+        reserve_bytes: u64,
         /// Usage details for each data directory, by index.
         data_dirs: Vec<DirUsage>,
     },
@@ -621,6 +625,10 @@ impl DirUsage {
 pub struct QuotaGrant {
     /// Bytes of disk space granted to the shard for producers' appends, on top of what it has left from earlier grants.
     pub extra_bytes: u64,
+    /// True if the shard must give up the rest of its earlier grants, because that space is no longer free.
+    pub revokes: bool,
+    /// The bytes that the broker may still write before it reaches a `--max-disk` size.
+    pub below_max_disk: u64,
     /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
     /// Total free space of the directory's disk in bytes, or `None` if it could not be measured.

@@ -3,13 +3,14 @@
 //! - [`housekeeping`] writes records to their segment files after they have been stored in the journal (write-ahead
 //!   log). It also writes checkpoints.
 //! - [`disk_errors`] decides how to react to an I/O error, and [`hung_disks`] detects a disk that does not respond.
-//! - [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
+//! - [`disk_quota`], [`max_disk`] and [`file_scan`] limit the disk space that producers may fill.
 
 pub(super) mod adopt;
 pub(crate) mod data_dirs;
 pub(super) mod dirty_logs;
 pub(super) mod disk_errors;
 pub(super) mod disk_quota;
+mod file_scan;
 pub(crate) mod housekeeping;
 pub(crate) mod hung_disks;
 pub(crate) mod journal_bypass;

@@ -6,7 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::controller::{ControllerRequest, NewTopic, TopicName};
-use engine::io::sim::{Faults, World};
+use engine::io::sim::{CrashKind, Faults, World};
+use engine::limits::CHECKPOINT_RESERVE_BYTES;
+use engine::metadata::Settings;
 use engine::node::{MaxDisk, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
@@ -16,22 +18,44 @@ use crate::broker::Broker;
 use crate::test_node::TestNode;
 
 const JOURNAL_BYTES: u64 = 1 << 20;
-const MAX_RECORD_BYTES: u64 = 1_000_000;
+const LIMIT: u64 = 22 << 20;
+/// The two journals with their startup reserves, and the preallocated metadata log.
+const FIXED_BYTES: u64 = 2 * JOURNAL_BYTES + 2 * (CHECKPOINT_RESERVE_BYTES + (1 << 20)) + (4 << 20);
+const MAX_RECORD_BYTES: u64 = LIMIT - FIXED_BYTES;
+const VALUE_BYTES: usize = 30_000;
 
-fn broker() -> Broker {
+fn config(limit: u64) -> NodeConfig {
+    let settings =
+        ["log.cleaner.backoff.ms", "log.retention.check.interval.ms"].map(|name| (name.to_owned(), "500".into()));
+    let settings = Settings::new(1, settings.into()).expect("valid settings");
+    NodeConfig { journal_bytes: JOURNAL_BYTES, max_disk: Some(MaxDisk::Bytes(limit)), settings, ..TestNode::config(2) }
+}
+
+fn broker_with(topic: &[(&str, &str)]) -> Broker {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    let max_disk = Some(MaxDisk::Bytes(JOURNAL_BYTES + MAX_RECORD_BYTES));
-    let config = NodeConfig { journal_bytes: JOURNAL_BYTES, max_disk, ..TestNode::config(2) };
-    Broker::start(world, node, config, 4, &[("segment.ms", "1000")])
+    Broker::start(world, node, config(LIMIT), 4, topic)
+}
+
+fn broker() -> Broker {
+    broker_with(&[("segment.ms", "1000")])
 }
 
 impl Broker {
-    /// Appends a 10 kB record with a timestamp of `number` seconds.
+    /// Appends a 30 kB record with a timestamp of `number` seconds.
     fn append_keyed(&self, id: PartitionId, number: i64) -> ErrorCode {
+        self.append_value(id, number, &[1; VALUE_BYTES])
+    }
+
+    fn append_value(&self, id: PartitionId, number: i64, value: &[u8]) -> ErrorCode {
         let mut batch = BatchBuilder::new();
-        batch.append(number * 1000, Some(number.to_string().as_bytes()), Some(&[1; 10_000]), &[]);
+        batch.append(number * 1000, Some(number.to_string().as_bytes()), Some(value), &[]);
         self.append_one(id, &batch)
+    }
+
+    /// Returns the size of all files of the node.
+    fn disk_usage(&self) -> u64 {
+        self.world.files(self.node).iter().map(|(_, len)| *len).sum()
     }
 
     fn log_sizes(&self) -> u64 {
@@ -55,10 +79,9 @@ fn oldest_records_are_deleted_first() {
         broker.world.run_for(Duration::from_millis(200));
     }
     broker.world.run_for(Duration::from_secs(30));
-    let size = broker.log_sizes();
-    let low_water = (JOURNAL_BYTES + MAX_RECORD_BYTES) / 100 * 90 - JOURNAL_BYTES;
-    assert!(size <= low_water + 50_000, "{size} bytes are left");
-    assert!(size > low_water / 2, "too much was deleted: {size} bytes remain");
+    let (used, low_water) = (broker.disk_usage(), LIMIT / 100 * 90);
+    assert!(used <= low_water, "{used} bytes are in use");
+    assert!(broker.log_sizes() > MAX_RECORD_BYTES / 5, "too much was deleted: {} bytes remain", broker.log_sizes());
     let starts: Vec<i64> = (0..4).map(|partition| broker.offset_at(partition, -2, false).offset).collect();
     assert!(starts[0] >= 90 && starts[1] >= 90, "the oldest records must be deleted: {starts:?}");
     assert!(starts[3] == 0 || starts[2] >= 90, "the newest records must be kept: {starts:?}");
@@ -67,28 +90,73 @@ fn oldest_records_are_deleted_first() {
 /// A producer that outpaces segment deletion must wait for it.
 #[test]
 fn disk_limit_is_never_exceeded() {
-    let broker = broker();
-    let bytes = |world: &World| -> u64 {
-        let is_log = |path: &Path| path.extension().is_some_and(|extension| extension == "log");
-        world.files(broker.node).iter().filter(|(path, _)| is_log(path)).map(|(_, len)| *len).sum()
-    };
-    let ids: Vec<PartitionId> = (0..4).map(|partition| broker.id(partition)).collect();
-    let (mut max, mut min) = (0, u64::MAX);
-    for round in 0..60 {
-        for id in &ids {
-            assert_eq!(broker.append_keyed(*id, round), ErrorCode::None, "in round {round}");
-            max = max.max(bytes(&broker.world));
+    // Small segments have large indexes, and large segments preallocate.
+    for topic in [("segment.ms", "1000"), ("segment.ms", "12000")] {
+        let broker = broker_with(&[topic]);
+        let (mut max, mut min) = (0, u64::MAX);
+        for round in 0..100 {
+            for partition in 0..4 {
+                assert_eq!(broker.append_keyed(broker.id(partition), round), ErrorCode::None, "in round {round}");
+                max = max.max(broker.disk_usage());
+            }
+            if round > 50 {
+                min = min.min(broker.log_sizes());
+            }
+            if round % 20 == 0 {
+                broker.world.run_for(Duration::from_secs(6));
+            }
         }
-        if round > 30 {
-            min = min.min(bytes(&broker.world));
-        }
-        if round % 20 == 0 {
-            broker.world.run_for(Duration::from_secs(2));
+        assert!(max <= LIMIT, "{topic:?}: {max} bytes were used");
+        assert!(min > MAX_RECORD_BYTES / 5, "{topic:?}: too much was deleted: {min} bytes remained");
+    }
+}
+
+#[test]
+fn compaction_stays_within_the_limit() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let topic = [("cleanup.policy", "compact"), ("segment.ms", "20000"), ("min.cleanable.dirty.ratio", "0.01")];
+    let broker = Broker::start(world.clone(), node, config(LIMIT), 1, &topic);
+    let mut accepted = 0;
+    while broker.append_keyed(broker.id(0), accepted) == ErrorCode::None {
+        accepted += 1;
+        for _ in 0..200 {
+            world.run_for(Duration::from_millis(1));
+            assert!(broker.disk_usage() <= LIMIT, "{} bytes after {accepted} batches", broker.disk_usage());
         }
     }
-    assert!(max <= MAX_RECORD_BYTES, "{max} bytes were kept");
-    assert!(max > MAX_RECORD_BYTES / 2, "peak usage of {max} bytes is far below the limit");
-    assert!(min > MAX_RECORD_BYTES / 3, "too much was deleted: {min} bytes remained");
+    assert!(accepted > 60, "only {accepted} batches were accepted");
+}
+
+#[test]
+fn files_of_other_programs_count() {
+    let broker = broker();
+    (0..70).for_each(|number| assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None));
+    broker.world.run_for(Duration::from_secs(10));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+    broker.world.put_file(broker.node, Path::new("/data/@quarantine/old"), &vec![0; 3 << 20]);
+    broker.world.run_for(Duration::from_secs(10));
+    assert!(broker.offset_at(0, -2, false).offset > 0 && broker.disk_usage() <= LIMIT / 100 * 90);
+}
+
+/// Counting the startup reserves against such a limit would delete every record of an existing node.
+#[test]
+fn limit_below_the_fixed_part_stops_only_a_new_node() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    for _ in 0..2 {
+        let refused = TestNode::start(&world, node, config(FIXED_BYTES / 2), |_| async {});
+        world.run_for(Duration::from_secs(10));
+        assert!(refused.core().is_none(), "the limit cannot hold the journals and their reserves");
+        world.crash(node, CrashKind::Kill);
+    }
+    let broker = Broker::start(world.clone(), node, config(LIMIT), 1, &[("segment.ms", "1000")]);
+    (0..20).for_each(|number| assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None));
+    broker.stop();
+    let broker = Broker::start(world.clone(), node, config(FIXED_BYTES / 2), 1, &[]);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(broker.append_keyed(broker.id(0), 20), ErrorCode::None);
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
 }
 
 /// Other programs also use space on the disk.
@@ -101,7 +169,8 @@ fn full_disk_below_limit_deletes_only_for_new_records() {
     let broker = Broker::start(world.clone(), node, config, 4, &[("segment.ms", "1000")]);
     let put = |numbers: std::ops::Range<i64>| {
         for number in numbers {
-            assert_eq!(broker.append_keyed(broker.id((number % 4) as i32), number), ErrorCode::None, "at {number}");
+            let id = broker.id((number % 4) as i32);
+            assert_eq!(broker.append_value(id, number, &[1; 10_000]), ErrorCode::None, "at {number}");
             world.run_for(Duration::from_millis(100));
         }
     };
@@ -110,6 +179,7 @@ fn full_disk_below_limit_deletes_only_for_new_records() {
     world.run_for(Duration::from_secs(60));
     assert_eq!(broker.offset_at(0, -2, false).offset, 0, "records must be kept while no producer needs space");
     world.fill_disk(node, 4_000_000);
+    world.run_for(Duration::from_secs(2));
     put(200..1200);
     assert!(broker.offset_at(0, -2, false).offset > 0, "the oldest records must be deleted");
 }
@@ -128,7 +198,8 @@ fn produce_is_rejected_while_nothing_can_be_deleted() {
         broker.world.run_for(Duration::from_millis(100));
         assert!(accepted < 400, "the disk limit must be enforced");
     }
-    assert!(accepted >= 90, "only {accepted} batches were accepted");
+    // The log counts again for the output of its compaction, and preallocates.
+    assert!(accepted >= 60, "only {accepted} batches were accepted");
     assert_ne!(broker.append_keyed(broker.id(0), 0), ErrorCode::None, "appends to other topics must be rejected too");
     assert!(broker.core.shards() > owner(kept, broker.core.shards()));
     broker.control(ControllerRequest::DeleteTopics(vec![TopicName {

@@ -9,8 +9,8 @@ use engine::coordinator::{self, CoordinatorKind};
 use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::metadata::Settings;
-use engine::node::NodeConfig;
 use engine::node::coordinators::{call, ensure_topic};
+use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -245,6 +245,75 @@ fn groups_go_on_committing_on_a_full_disk() {
             broker.world.run_for(Duration::from_secs(1));
         }
     }
+}
+
+/// Another program takes all free space, and producers write until they are rejected. The journals then have to be
+/// reused many times.
+#[test]
+fn groups_go_on_committing_after_another_program_fills_the_disk() {
+    for (seed, journal_bypass) in [(0, BypassPolicy::AUTO), (1, BypassPolicy::Off), (2, BypassPolicy::AUTO)] {
+        let world = Rc::new(World::new(seed, Faults::none()));
+        let node = world.add_node();
+        let start = || {
+            let config = NodeConfig { journal_bytes: 8 << 20, journal_bypass, ..TestNode::config(2) };
+            let broker = Broker::start(world.clone(), node, config, PARTITIONS, &[]);
+            let made = broker.block_on(|core| async move { ensure_topic(&core, CoordinatorKind::Group).await });
+            assert!(matches!(made, Ok(Ok(()))), "the internal topic is there");
+            world.run_for(Duration::from_secs(1));
+            broker
+        };
+        let mut broker = start();
+        let normal_reserves = reserves(&world, node);
+        let mut accepted = 0;
+        for number in 0.. {
+            if number == 60 * seed as i64 {
+                world.fill_disk(node, 0);
+            }
+            match broker.append_at((number % 3) as i32, 0) {
+                ErrorCode::None => accepted += 1,
+                _ => break,
+            }
+        }
+        for start_number in 0..2 {
+            for number in 0..2500 {
+                // A client retries the commits that arrive before the space is released.
+                let began = world.now();
+                while broker.commit(&format!("group {}", number % 20), number) != ErrorCode::None {
+                    let waited = world.now().since(began);
+                    assert!(waited < Duration::from_secs(10), "seed {seed}, start {start_number}, commit {number}");
+                    world.run_for(Duration::from_millis(100));
+                }
+            }
+            assert_ne!(broker.append_at(0, 0), ErrorCode::None, "producers must not get the released space");
+            drop(broker);
+            world.crash(node, CrashKind::PowerLoss);
+            if start_number == 1 {
+                // The reduced reserve alone must be enough for a start.
+                world.fill_disk(node, 0);
+            }
+            broker = start();
+            assert!(
+                (0..PARTITIONS).map(|partition| broker.offset_at(partition, -1, false).offset).sum::<i64>() >= accepted
+            );
+        }
+        world.set_disk_capacity(node, 1 << 40);
+        world.run_for(Duration::from_secs(5));
+        assert_eq!(broker.append_at(0, 0), ErrorCode::None);
+        assert_eq!(reserves(&world, node), normal_reserves);
+    }
+}
+
+#[test]
+fn producers_lose_their_quota_when_another_program_takes_the_space() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    world.set_disk_capacity(node, 100 << 30);
+    let broker = start(world.clone(), node, 2, 8 << 20);
+    assert_eq!(broker.append_at(0, 0), ErrorCode::None);
+    // This is less than the journals may still need.
+    world.fill_disk(node, 2 << 20);
+    world.run_for(Duration::from_millis(1100));
+    assert_eq!(broker.append_at(0, 0), ErrorCode::KafkaStorageError);
 }
 
 const DISKS: [&str; 2] = ["/one", "/two"];

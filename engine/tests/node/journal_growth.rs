@@ -93,7 +93,7 @@ fn large_batches_are_accepted_if_the_journal_may_not_grow() {
 #[test]
 fn max_disk_counts_and_limits_the_current_size_of_the_journal() {
     let (world, node) = new_world(1);
-    let config = NodeConfig { max_disk: Some(MaxDisk::Bytes(30 << 20)), ..config() };
+    let config = NodeConfig { max_disk: Some(MaxDisk::Bytes(63 << 20)), ..config() };
     let broker = Broker::start(world.clone(), node, config, PARTITIONS, &[]);
     (0..400).for_each(|number| assert_eq!(append(&broker, number, 50_000), ErrorCode::None));
     assert_eq!(largest_file(&world, node), INITIAL_FILE);

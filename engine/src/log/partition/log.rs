@@ -30,6 +30,7 @@ use super::remote::RemoteRange;
 use super::segments::Segments;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
+use crate::io::buffer::BLOCK;
 use crate::io::buffer::arena::BlockId;
 use crate::log::PartitionId;
 use crate::log::journal::Journal;
@@ -42,7 +43,7 @@ use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use crate::log::segment::chunk::Chunk;
-use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
+use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite, max_preallocated_bytes};
 use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
 
 /// A log shared by the tasks of one core. A borrow must never be held across an await.
@@ -593,15 +594,34 @@ impl Log {
     /// Returns the bytes stored in the log's segments, excluding segments that are due for deletion. Returns 0 if the
     /// topic is deleted.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let start = self.pending_start_offset();
-        let is_retained = |segment: &&Segment| !self.deleted && segment.end_offset > start;
-        self.segments.iter().filter(is_retained).map(|segment| segment.size).sum()
+        self.retained_segments().map(|segment| segment.size).sum()
     }
 
-    /// Returns `total` adjusted by the change in this log's stored size since the previous call. `total` is the
+    fn retained_segments(&self) -> impl Iterator<Item = &Segment> {
+        let start = self.pending_start_offset();
+        self.segments.iter().filter(move |segment| !self.deleted && segment.end_offset > start)
+    }
+
+    /// Returns an upper limit on the disk space of [`Log::stored_bytes`]: whole blocks, and the space that the active
+    /// segment may preallocate, also for the batches that it has yet to receive from the journal.
+    fn allocated_bytes(&self) -> u64 {
+        let (mut total, mut active) = (0, if self.deleted { 0 } else { self.undrained_bytes() as u64 });
+        for segment in self.retained_segments() {
+            total += segment.size.next_multiple_of(BLOCK as u64);
+            active += if segment.sealed { 0 } else { segment.size };
+        }
+        total + if active > 0 { max_preallocated_bytes(active) } else { 0 }
+    }
+
+    /// Returns the most bytes that compaction writes for this log before it deletes the segments that they replace.
+    pub(crate) fn max_compaction_bytes(&self) -> u64 {
+        if self.is_compacted() && !self.deleted { self.size_bytes().min(self.config.segment_bytes) } else { 0 }
+    }
+
+    /// Returns `total` adjusted by the change in this log's disk space since the previous call. `total` is the
     /// caller's running sum of the bytes stored by all logs on this CPU core.
     pub(crate) fn recount_stored_bytes(&mut self, total: u64) -> u64 {
-        let bytes = self.stored_bytes();
+        let bytes = self.allocated_bytes();
         total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
     }
 

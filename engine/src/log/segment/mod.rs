@@ -40,6 +40,8 @@ use transaction_index::{IndexWrite, LoadedTransactions};
 /// Limits the preallocation of segment files: a segment preallocates at most the disk's free space divided by this
 /// number.
 const PREALLOCATION_DIVISOR: u64 = 16;
+/// The most bytes that a segment preallocates at a time.
+const MAX_PREALLOCATION_STEP: u64 = 64 * SEGMENT_STEP;
 
 /// A size that no valid segment reaches (8 GiB), used as a sanity check. `segment.bytes` and the length of a batch are
 /// each below 2 GiB, so this leaves a wide margin.
@@ -400,7 +402,7 @@ impl ActiveSegment {
         // empty partitions do not fill the disk.
         let step = match end {
             ..SEGMENT_STEP => end.next_power_of_two().max(MIN_SEGMENT_ALLOCATION),
-            _ => SEGMENT_STEP.max((self.segment.size / 4).next_multiple_of(SEGMENT_STEP)).min(64 * SEGMENT_STEP),
+            _ => SEGMENT_STEP.max((self.segment.size / 4).next_multiple_of(SEGMENT_STEP)).min(MAX_PREALLOCATION_STEP),
         };
         (end > allocated).then(|| Preallocation {
             io: self.io.clone(),
@@ -573,6 +575,12 @@ impl ActiveSegment {
     pub(crate) fn file(&self) -> &File {
         &self.file
     }
+}
+
+/// Returns an upper limit on the bytes that an unsealed segment of `size` bytes has preallocated. Unlike the actual
+/// preallocation, the limit has no jumps, and grows no faster than the segment.
+pub(super) fn max_preallocated_bytes(size: u64) -> u64 {
+    size.clamp(MIN_SEGMENT_ALLOCATION, SEGMENT_STEP + size / 4).min(MAX_PREALLOCATION_STEP)
 }
 
 /// Returns the time used for `segment.ms`, in milliseconds: the batch's largest timestamp, or its receive time if it

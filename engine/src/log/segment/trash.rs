@@ -17,7 +17,7 @@ use crate::io::fault::{DiskFault, retry_on_exhaustion};
 use crate::io::{Class, Instant, Io, OpenMode};
 
 /// Name prefix of the files in the trash. It is part of the on-disk format.
-const PREFIX: &str = "@trash-";
+pub(crate) const PREFIX: &str = "@trash-";
 /// The pause after a step, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 3;
 /// The shortest pause at normal speed. Some filesystems discard blocks in the background, so a step can seem free.

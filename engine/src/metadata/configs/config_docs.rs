@@ -107,8 +107,8 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("fetch.max.bytes", "The maximum number of bytes in a Fetch response. A single larger batch is still returned."),
     (
         "follower.replication.throttled.rate",
-        "The maximum rate, in bytes per second, at which each leader sends data to this broker's throttled \
-         replicas.",
+        "The maximum rate, in bytes per second, at which all leaders together send data to this broker's \
+         throttled replicas.",
     ),
     (
         "follower.replication.throttled.replicas",
@@ -491,8 +491,8 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     (
         "retention.time",
-        "The time from which retention.ms is measured. 'received' uses the time at which the broker received \
-         the record, or the record's timestamp if that is later and not in the future. 'record' uses the \
+        "The time from which retention.ms is measured. 'received' uses the time at which the leader first \
+         received the record, or the record's timestamp if that is later and not in the future. 'record' uses the \
          record's timestamp, as Kafka does.",
     ),
     ("sasl.enabled.mechanisms", "The SASL mechanisms that clients may use."),

@@ -53,6 +53,8 @@ pub(crate) struct DataDirs {
     /// Index of the directory that this shard chooses for a new partition when several are equally loaded. It varies by
     /// shard, so that the shards' first partitions land in different directories.
     first: usize,
+    /// The bytes that the broker could write before it reaches a `--max-disk` size, as of the last grant.
+    below_max_disk: Cell<u64>,
 }
 
 /// A partition's assignment to a data directory. Counts towards that directory's partitions until dropped.
@@ -143,6 +145,7 @@ impl DataDirs {
             all: paths.iter().map(|path| Rc::new(dir(path))).collect(),
             active_count,
             first: shard % active_count,
+            below_max_disk: Cell::new(u64::MAX),
         }
     }
 
@@ -204,7 +207,7 @@ impl DataDirs {
     /// Checks that a partition of size `bytes` fits into the data directory with index `number`.
     ///
     /// `limit` is an optional cap on disk usage, which the broker enforces by deleting old segments. The partition must
-    /// fit without triggering such deletions.
+    /// fit without triggering such deletions. A size limit never deletes for a temporary copy, but must hold it.
     ///
     /// # Errors
     /// `ENOSPC` if it does not fit, or the error from querying the free space.
@@ -222,7 +225,7 @@ impl DataDirs {
         let used = space.bytes.saturating_sub(space.bytes_available);
         let max_used = limit.map_or(space.bytes, |limit| limit.low_water_of(space.bytes));
         let available = max_used.saturating_sub(used).min(space.bytes_available);
-        match available >= bytes + disk_full_threshold(space.bytes) {
+        match available >= bytes + disk_full_threshold(space.bytes) && self.below_max_disk.get() >= bytes {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::ENOSPC)),
         }
@@ -256,8 +259,10 @@ impl DataDirs {
     pub(super) fn add_quota(&self, grants: &[QuotaGrant]) -> bool {
         assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut became_full = false;
-        for (dir, QuotaGrant { extra_bytes: more, is_full, free_bytes }) in self.all.iter().zip(grants) {
-            dir.quota.update(|quota| quota + more);
+        for (dir, grant) in self.all.iter().zip(grants) {
+            let QuotaGrant { extra_bytes: more, revokes, below_max_disk, is_full, free_bytes } = grant;
+            self.below_max_disk.set(*below_max_disk);
+            dir.quota.update(|quota| if *revokes { *more } else { quota + more });
             dir.is_starved.update(|is_starved| is_starved && *more == 0);
             free_bytes.iter().for_each(|free_bytes| dir.free_bytes.set(*free_bytes));
             became_full |= !dir.is_full.replace(*is_full) && *is_full;

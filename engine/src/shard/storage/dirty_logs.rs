@@ -9,9 +9,10 @@
 //!   points only: when it becomes durable, and when it is written to its segment.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
-use crate::log::Log;
 use crate::log::partition::{DirtyList, SharedLog};
+use crate::log::{Log, PartitionId};
 
 /// The logs of a shard with pending background work: records to write to segments, old files to delete, or changes to
 /// checkpoint.
@@ -22,8 +23,10 @@ pub(crate) struct DirtyLogs {
     busy: RefCell<Vec<SharedLog>>,
     /// Logs marked dirty since the last checkpoint.
     changed: RefCell<Vec<SharedLog>>,
-    /// The total size in bytes of the segments of all logs on this shard, as last updated by a background task.
+    /// The disk space in bytes of the segments of all logs on this shard, as last updated by a background task.
     bytes: Cell<u64>,
+    /// For each compacted log that has records, the size in bytes of its largest possible compaction output.
+    compaction_bytes: RefCell<BTreeMap<PartitionId, u64>>,
 }
 
 impl DirtyLogs {
@@ -57,11 +60,16 @@ impl DirtyLogs {
     /// Updates the total size of the shard's segments to reflect the current size of `log`.
     pub(crate) fn update_size(&self, log: &mut Log) {
         self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
+        match log.max_compaction_bytes() {
+            0 => self.compaction_bytes.borrow_mut().remove(&log.id),
+            bytes => self.compaction_bytes.borrow_mut().insert(log.id, bytes),
+        };
     }
 
-    /// Returns the total segment bytes of all logs.
+    /// Returns the disk space of the segments of all logs in bytes, plus the space for one output of compaction. A shard
+    /// compacts one log at a time.
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes.get()
+        self.bytes.get() + self.compaction_bytes.borrow().values().copied().max().unwrap_or(0)
     }
 
     /// Returns the logs that may have changed since the last checkpoint.

@@ -8,7 +8,8 @@
 //! elsewhere, by the code that enforces the `--max-disk` size limit.
 //!
 //! Invariant: used space plus unused quota never exceeds a disk's capacity or a `--max-disk` byte limit. A producer
-//! that writes faster than old segments are deleted therefore waits.
+//! that writes faster than old segments are deleted therefore waits. If other files take space that has been granted,
+//! the next check revokes the quotas.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,10 +20,11 @@ use futures_lite::future::or;
 use super::LogStore;
 use super::data_dirs::DirAssignment;
 use super::disk_errors::DiskHealth;
+use super::file_scan::FileScan;
 use super::housekeeping::Housekeeper;
 use super::max_disk::{LimitStates, MaxDiskEnforcer};
 use crate::io::local::Notify;
-use crate::io::{DiskSpace, YieldBudget};
+use crate::io::{Class, DiskSpace, YieldBudget};
 use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
@@ -38,9 +40,12 @@ const NEARLY_FULL_DIVISOR: u64 = 20;
 /// A disk is nearly full if it has fewer free inodes than this.
 const NEARLY_FULL_INODES: u64 = 256;
 
-/// One shard's disk usage: the total size of its records and its journal in bytes, and details per data directory.
+/// One shard's disk usage; see [`DiskReply::Usage`].
+#[derive(Default)]
 pub(super) struct ShardUsage {
-    pub(super) bytes: u64,
+    pub(super) record_bytes: u64,
+    pub(super) journal_bytes: u64,
+    pub(super) reserve_bytes: u64,
     data_dirs: Vec<DirUsage>,
 }
 
@@ -54,7 +59,7 @@ pub(crate) struct Disk {
     /// Bytes of deleted segments whose space has not been freed yet.
     pub(super) pending_deletion: u64,
     /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
-    /// and journal files not created yet.
+    /// journal files not created yet, and the missing part of reduced startup reserves.
     pub(super) pending_writes: u64,
     /// Bytes of this disk's free space that have been granted to shards for future appends, but not used yet.
     pub(super) granted: u64,
@@ -145,13 +150,16 @@ impl DiskQuota {
         if self.context.number != 0 {
             return;
         }
-        let mut states = LimitStates::default();
+        let (mut states, scan) = (LimitStates::default(), Rc::new(FileScan::new(&self.context, &self.store)));
+        if self.max_disk_enforcer.limits_size() {
+            self.context.io.spawn(Class::Background, scan.clone().run(self.context.image()));
+        }
         while !self.context.is_shutting_down() {
             let seen = self.quota_needed.generation();
             let usages = self.collect_usage().await;
             let disks = self.measure_disks(&usages).await;
             let (below_limit, are_full) =
-                self.max_disk_enforcer.enforce_disk_limits(&mut states, &usages, &disks).await;
+                self.max_disk_enforcer.enforce_disk_limits(&mut states, &usages, &disks, scan.latest()).await;
             let is_starved = !self.distribute_quota(&disks, &usages, below_limit, &are_full).await;
             let interval = if is_starved { STARVED_CHECK_INTERVAL } else { CHECK_INTERVAL };
             or(self.context.io.sleep(interval), self.quota_needed.notified_since(seen)).await;
@@ -162,19 +170,26 @@ impl DiskQuota {
     /// that is waiting for space could not be given enough.
     ///
     /// Half of the free space is split evenly, and the other half is kept for later requests. A shard gets more than
-    /// its even share if its waiting batch needs that. Nothing is granted on a full disk.
+    /// its even share if its waiting batch needs that. Nothing is granted on a full disk. If the earlier grants exceed
+    /// the free space, they are revoked, and the next call begins again.
     async fn distribute_quota(
         &self,
         disks: &[Disk],
         usages: &[ShardUsage],
-        mut below_limit: u64,
+        below_max_disk: u64,
         are_full: &[bool],
     ) -> bool {
         let mut grants = vec![vec![QuotaGrant::default(); self.store.data_dirs.len()]; self.context.shards];
-        let (mut is_enough, limit_share) =
-            (true, below_limit / (2 * self.context.shards * self.store.data_dirs.len()) as u64);
+        let granted: u64 = disks.iter().map(|disk| disk.granted).sum();
+        let mut below_limit = below_max_disk.saturating_sub(granted);
+        // A batch counts against the limit up to twice, because its segment preallocates as much again.
+        let limit_share = below_limit / (4 * self.context.shards * self.store.data_dirs.len()) as u64;
+        let mut is_enough = true;
         for disk in disks {
-            let mut free = (disk.available_to_producers().max(0) as u64).saturating_sub(disk.granted);
+            let available = disk.available_to_producers().max(0) as u64;
+            let revokes = disk.granted > available || granted > below_max_disk;
+            let mut free = available.saturating_sub(disk.granted);
+            is_enough &= !revokes;
             let even = (free / (2 * self.context.shards * disk.data_dirs.len()) as u64).min(limit_share);
             for (shard, number) in
                 (0..self.context.shards).flat_map(|shard| disk.data_dirs.iter().map(move |dir| (shard, *dir)))
@@ -185,7 +200,7 @@ impl DiskQuota {
                 is_enough &= more >= requested || is_full;
                 (free, below_limit) = (free - more, below_limit - more);
                 let free_bytes = disk.is_known.then_some(disk.space.bytes_available);
-                grants[shard][number] = QuotaGrant { extra_bytes: more, is_full, free_bytes };
+                grants[shard][number] = QuotaGrant { extra_bytes: more, revokes, below_max_disk, is_full, free_bytes };
             }
         }
         for (shard, grants) in grants.into_iter().enumerate() {
@@ -198,9 +213,14 @@ impl DiskQuota {
         let mut usages = Vec::with_capacity(self.context.shards);
         for shard in 0..self.context.shards {
             usages.push(match self.router.send_disk_request(shard, DiskRequest::Usage).await {
-                DiskReply::Usage { bytes, data_dirs } => ShardUsage { bytes, data_dirs },
+                DiskReply::Usage { record_bytes, journal_bytes, reserve_bytes, data_dirs } => {
+                    ShardUsage { record_bytes, journal_bytes, reserve_bytes, data_dirs }
+                }
                 // That shard is shutting down.
-                _ => ShardUsage { bytes: 0, data_dirs: vec![DirUsage::default(); self.store.data_dirs.len()] },
+                _ => ShardUsage {
+                    data_dirs: vec![DirUsage::default(); self.store.data_dirs.len()],
+                    ..Default::default()
+                },
             });
         }
         usages
@@ -272,11 +292,13 @@ impl DiskQuota {
 
     async fn disk_usage(&self) -> DiskReply {
         let (busy, deleting) = (self.store.dirty_logs.busy(), self.housekeeper.deleting());
-        let journal_bytes = self.context.journal.file_bytes() * JOURNAL_FILES as u64;
-        let bytes = journal_bytes + self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
+        let (file_bytes, reserve) = (self.context.journal.file_bytes(), self.health.reserve());
+        let (journal_bytes, reserve_bytes) = (file_bytes * JOURNAL_FILES as u64, reserve.normal_bytes(file_bytes));
+        let record_bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
         if let Some(number) = self.store.journal_disk.data_dir {
-            data_dirs[number].pending_writes += self.context.journal.remaining_growth_bytes();
+            data_dirs[number].pending_writes +=
+                self.context.journal.remaining_growth_bytes() + reserve.released_bytes(file_bytes);
         }
         let yield_budget = YieldBudget::new(&self.context.io);
         for log in busy {
@@ -290,7 +312,7 @@ impl DiskQuota {
             let Some(number) = self.data_dir_of(id) else { continue };
             data_dirs[number].pending_deletion += log.borrow().unremoved_bytes();
         }
-        DiskReply::Usage { bytes, data_dirs }
+        DiskReply::Usage { record_bytes, journal_bytes, reserve_bytes, data_dirs }
     }
 
     /// Returns the index of the partition's data directory.

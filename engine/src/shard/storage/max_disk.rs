@@ -4,6 +4,12 @@
 //! segments. Every such deletion is logged. If nothing can be deleted, produce requests are rejected until space is
 //! available again.
 //!
+//! A size limit covers everything in the data directories and the journal directory:
+//!
+//! - The *fixed part*: the journals and their startup reserves, at their full size.
+//! - The segments, with an upper limit on their preallocation, and one compaction output per shard.
+//! - All other files, which [`super::file_scan`] measures periodically.
+//!
 //! A separate module, `disk_quota`, measures disk usage and decides how many bytes producers may still write.
 
 use std::rc::Rc;
@@ -11,6 +17,7 @@ use std::time::Duration;
 
 use super::LogStore;
 use super::disk_quota::{Disk, ShardUsage};
+use super::file_scan::ScannedBytes;
 use crate::io::{DiskSpace, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
@@ -22,29 +29,41 @@ use crate::shard::upcalls::{RequestRouter, Upcall};
 /// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MaxDisk {
-    /// Maximum total size of the broker's records and journals, in bytes.
+    /// Maximum total size of the files in the data directories and the journal directory, in bytes.
     Bytes(u64),
     /// Maximum usage of each data directory's filesystem, in percent. Files of other programs count too.
     Percent(u8),
 }
 
 impl MaxDisk {
-    /// Checks that the `--max-disk` limit leaves space for segments beyond the `journal_bytes` that the journals
-    /// occupy. With a smaller limit, the broker would delete every record that it can in trying to meet it.
+    /// Checks that a size limit leaves space for segments beyond the journals and their startup reserves. With a smaller
+    /// limit, the broker would delete every record that it can in trying to meet it.
+    ///
+    /// A node that `has_run` before also starts, with a warning, if the limit holds only the journals. Its startup
+    /// reserves then do not count.
     ///
     /// # Errors
     /// A message for the operator if the limit is too small.
-    pub(crate) fn check(self, journal_bytes: u64) -> Result<(), String> {
-        let min_limit = journal_bytes / LOW_WATER_PERCENT * 100;
-        match self {
-            MaxDisk::Bytes(limit) if limit <= min_limit => Err(format!(
-                "--max-disk is {}MiB, but the journals (one write-ahead log per core) alone need {}MiB; set --max-disk \
-                 well above that, or reduce --journal or --cores",
-                limit >> 20,
-                journal_bytes >> 20
-            )),
-            _ => Ok(()),
+    pub(crate) fn check(self, journal_bytes: u64, reserve_bytes: u64, has_run: bool) -> Result<(), String> {
+        let fixed_bytes = journal_bytes + reserve_bytes;
+        let MaxDisk::Bytes(limit) = self else { return Ok(()) };
+        if holds_fixed_part(limit, fixed_bytes) {
+            return Ok(());
         }
+        let problem = format!(
+            "--max-disk is {}MiB, but the journals (one write-ahead log per core) need {}MiB and the space reserved \
+             for a restart on a full disk needs {}MiB; set --max-disk to at least {}MiB, or reduce --journal or \
+             --cores",
+            limit >> 20,
+            journal_bytes >> 20,
+            reserve_bytes >> 20,
+            (fixed_bytes.div_ceil(MAX_FIXED_PERCENT) * 100).div_ceil(1 << 20)
+        );
+        if !has_run || limit <= journal_bytes / LOW_WATER_PERCENT * 100 {
+            return Err(problem);
+        }
+        tracing::warn!("{problem}. Until then, the reserved space does not count, and disk usage can exceed the limit");
+        Ok(())
     }
 
     /// Returns the limit in bytes on a filesystem of size `bytes`.
@@ -65,6 +84,12 @@ impl MaxDisk {
     }
 }
 
+fn holds_fixed_part(limit: u64, fixed_bytes: u64) -> bool {
+    fixed_bytes <= limit / 100 * MAX_FIXED_PERCENT
+}
+
+/// The largest percentage of a `--max-disk` size that the journals and their startup reserves may take.
+const MAX_FIXED_PERCENT: u64 = 75;
 /// The percentage of the disk usage limit (`--max-disk`) above which old segments are deleted.
 const LOW_WATER_PERCENT: u64 = 90;
 /// The percentage of `--max-disk` above which the space of deleted files is freed at once instead of in steps.
@@ -139,21 +164,34 @@ impl MaxDiskEnforcer {
         MaxDiskEnforcer { context: context.clone(), store: store.clone(), router: router.clone(), max_disk }
     }
 
+    /// Returns true if `--max-disk` is a size, against which every file counts.
+    pub(super) fn limits_size(&self) -> bool {
+        matches!(self.max_disk, Some(MaxDisk::Bytes(_)))
+    }
+
     /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity, and sets the pace at
     /// which deleted files are freed. Returns:
-    /// - The bytes below `--max-disk` that are neither used nor reserved for producers. This is effectively unlimited
-    ///   unless `--max-disk` is given in bytes.
+    /// - The bytes below `--max-disk` that are not used. This is effectively unlimited unless `--max-disk` is given in
+    ///   bytes.
     /// - For each data directory, whether it is full.
     pub(super) async fn enforce_disk_limits(
         &self,
         states: &mut LimitStates,
         usages: &[ShardUsage],
         disks: &[Disk],
+        scanned: ScannedBytes,
     ) -> (u64, Vec<bool>) {
-        let (pending_deletion, granted) =
-            disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.pending_deletion, sum.1 + disk.granted));
-        let used = usages.iter().map(|shard_usage| shard_usage.bytes).sum::<u64>() + pending_deletion;
         let limit = if let Some(MaxDisk::Bytes(limit)) = self.max_disk { limit } else { u64::MAX };
+        let sum = |bytes: fn(&ShardUsage) -> u64| usages.iter().map(bytes).sum::<u64>();
+        let reserve_bytes = sum(|usage| usage.reserve_bytes);
+        let fixed_bytes = sum(|usage| usage.journal_bytes) + reserve_bytes;
+        let exempt_bytes = if holds_fixed_part(limit, fixed_bytes) { 0 } else { reserve_bytes };
+        // The copy of a moving partition is temporary, so it is no reason to delete records.
+        let pending_deletion = disks.iter().map(|disk| disk.pending_deletion).sum::<u64>() + scanned.moving;
+        let used = fixed_bytes.max(scanned.journals) - exempt_bytes
+            + sum(|usage| usage.record_bytes)
+            + scanned.other
+            + pending_deletion;
         let all = LimitUsage { used, limit, pending_deletion, disk: None };
         for disk in disks {
             let is_urgent =
@@ -168,7 +206,7 @@ impl MaxDiskEnforcer {
             let data_dirs = usage.disk.map_or_else(|| self.store.data_dirs.numbers(), |disk| disk.data_dirs.clone());
             data_dirs.into_iter().for_each(|number| are_full[number] |= state.is_full);
         }
-        (limit.saturating_sub(used).saturating_sub(granted), are_full)
+        (limit.saturating_sub(used), are_full)
     }
 
     /// Deletes old segments as needed to stay within one disk usage limit, either the broker's or a single disk's.

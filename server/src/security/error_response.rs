@@ -57,13 +57,13 @@ macro_rules! responses {
             $(Api::$api => respond::<$request>($context, |_request, response| {
                 fill!(response _request $code; $($fields)*);
             }),)*
-            _ => None,
+            Api::CorelogRemoteStorage => None,
         }
     };
 }
 
 /// Returns the response that rejects the request in `context` with `error`. Returns `None` if the request expects no
-/// response, is malformed, is too large to decode without reserving memory, or its API is not listed here.
+/// response, is malformed, is too large to decode without reserving memory, or belongs to Corelog's own API.
 pub(super) fn error_response(context: &RequestContext, error: ErrorCode) -> Option<Response> {
     if context.api == Api::Produce && decode::<ProduceRequest<'_>>(context)?.acks == 0 {
         return None;
@@ -86,7 +86,11 @@ pub(super) fn error_response(context: &RequestContext, error: ErrorCode) -> Opti
         }
         Metadata(MetadataRequest) { error_code, topics = topics? { name = name, topic_id = topic_id, error_code } }
         OffsetCommit(OffsetCommitRequest) {
-            topics = topics { name = name, partitions = partitions { partition_index = partition_index, error_code } }
+            topics = topics {
+                name = name,
+                topic_id = topic_id,
+                partitions = partitions { partition_index = partition_index, error_code }
+            }
         }
         OffsetFetch(OffsetFetchRequest) {
             error_code,
@@ -129,7 +133,11 @@ pub(super) fn error_response(context: &RequestContext, error: ErrorCode) -> Opti
             }
         }
         TxnOffsetCommit(TxnOffsetCommitRequest) {
-            topics = topics { name = name, partitions = partitions { partition_index = partition_index, error_code } }
+            topics = topics {
+                name = name,
+                topic_id = topic_id,
+                partitions = partitions { partition_index = partition_index, error_code }
+            }
         }
         DescribeAcls(DescribeAclsRequest) { error_code }
         CreateAcls(CreateAclsRequest) { results = creations { error_code } }
@@ -177,6 +185,7 @@ pub(super) fn error_response(context: &RequestContext, error: ErrorCode) -> Opti
         DescribeProducers(DescribeProducersRequest) {
             topics = topics { name = name, partitions = partition_indexes { partition_index = *, error_code } }
         }
+        UnregisterController(UnregisterControllerRequest) { error_code }
         UnregisterBroker(UnregisterBrokerRequest) { error_code }
         DescribeTransactions(DescribeTransactionsRequest) {
             transaction_states = transactional_ids { transactional_id = *, error_code }

@@ -50,6 +50,7 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
 }
 
 /// The address `[::]` stands for IPv4 as well, and for IPv4 alone if the kernel has no IPv6.
+#[expect(clippy::disallowed_methods, reason = "this is the implementation of Io")]
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if address.is_ipv4() || !address.ip().is_unspecified() {
         return TcpListener::bind(address);

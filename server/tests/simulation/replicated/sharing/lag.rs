@@ -31,7 +31,7 @@ fn describe(client: &ScenarioClient<'_>, index: usize) -> (ErrorCode, i64, i64) 
         let found = &reported.groups[0].topics[0].partitions[0];
         Ok::<_, ConnectionLost>((error(found.error_code), found.start_offset, found.lag))
     });
-    described.ok().expect("the broker is running")
+    described.expect("the broker is running")
 }
 
 #[test]

@@ -571,6 +571,9 @@ impl Serve {
             }
         }
         if is_from_kafka {
+            // The protocol of the controller listener decides how the nodes authenticate.
+            let name = "listener.security.protocol.map";
+            configs.extend(overrides.get(name).map(|map| (name.to_owned(), map.clone())));
             self.apply_properties(&mut configs)?;
         }
         for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
@@ -582,6 +585,9 @@ impl Serve {
         for (name, value) in overrides {
             let value = providers.expand(&name, &value)?;
             configs.insert(name, value);
+        }
+        if let Some(listener) = &self.kraft.controller_listener {
+            kraft::inherit_tls_settings(&listener.name, &mut configs);
         }
         self.apply_kafka_aliases(&mut configs)?;
         configs.keys().try_for_each(|name| names::check_broker_config(name))?;

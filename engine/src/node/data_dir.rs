@@ -56,17 +56,6 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Like [`make_dir`], but also creates missing parents, as Kafka does for `log.dirs`.
-async fn make_dir_and_parents(io: &Io, dir: &Path) -> io::Result<()> {
-    match (make_dir(io, dir).await, dir.parent()) {
-        (Err(error), Some(parent)) if error.kind() == io::ErrorKind::NotFound && !parent.as_os_str().is_empty() => {
-            Box::pin(make_dir_and_parents(io, parent)).await?;
-            make_dir(io, dir).await
-        }
-        (made, _) => made,
-    }
-}
-
 /// Name suffix of a journal directory that is pending deletion. Recovery ignores such directories.
 pub(super) const DELETED_SUFFIX: &str = "-gone";
 
@@ -254,7 +243,8 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
 
 /// Creates the data directory if needed and locks it for this process. The lock lasts as long as the returned file.
 pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, StartError> {
-    make_dir_and_parents(io, data_dir)
+    // A missing parent usually is a disk that is not mounted, on which a new cluster must not start.
+    make_dir(io, data_dir)
         .await
         .map_err(StartError::io(format!("cannot create the data directory {}", data_dir.display())))?;
     let path = data_dir.join(identity::NAME);

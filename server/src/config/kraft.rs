@@ -113,7 +113,6 @@ impl Serve {
             names.iter().copied().chain([inter_broker.as_str()]).any(|name| protocol(name) != Protocol::Plaintext);
         self.kraft.inter_broker_listener = Some(inter_broker);
         if let Some((name, protocol)) = names.first().map(|name| ((*name).to_owned(), protocol(name))) {
-            inherit_tls_settings(&name, file);
             let mechanism = protocol.has_sasl().then(|| file.remove("sasl.mechanism.controller.protocol"));
             let mechanism = mechanism.flatten().unwrap_or_default();
             self.kraft.controller_listener = Some(ControllerListener { name, protocol, mechanism });
@@ -134,18 +133,26 @@ fn take_controller_listener(file: &mut Configs, key: &str, names: &[&str]) -> Op
     own.into_iter().map(split).find(|(name, _)| name.as_deref() == names.first().copied()).map(|(_, address)| address)
 }
 
-/// Copies the TLS settings of the listener `name` to the inter-node listener, unless that has its own.
-fn inherit_tls_settings(name: &str, file: &mut Configs) {
+/// Copies the TLS settings of the listener `name` to the inter-node listener, except those that it sets itself. The
+/// settings of one store are inherited together or not at all.
+///
+/// `configs` must be complete. Without the controller listener's trust store, the clients' CAs would identify the nodes.
+pub(super) fn inherit_tls_settings(name: &str, configs: &mut Configs) {
     let (from, to) = (listener_prefix(name), listener_prefix(CLUSTER_LISTENER));
-    if file.keys().any(|key| key.starts_with(&to)) {
-        return;
-    }
-    let inherited = file.iter().filter_map(|(key, value)| {
+    let is_overridden = |name: &str| {
+        let sources: &[&str] = match name {
+            _ if name.starts_with("ssl.key") => &["ssl.keystore.location", "ssl.keystore.key"],
+            _ if name.starts_with("ssl.truststore.") => &["ssl.truststore.location", "ssl.truststore.certificates"],
+            _ => &[],
+        };
+        sources.iter().chain([&name]).any(|name| configs.contains_key(&format!("{to}{name}")))
+    };
+    let inherited = configs.iter().filter_map(|(key, value)| {
         let base_name = key.strip_prefix(&from).filter(|it| it.starts_with("ssl.") && config_docs::has_effect(it))?;
-        Some((format!("{to}{base_name}"), value.clone()))
+        (!is_overridden(base_name)).then(|| (format!("{to}{base_name}"), value.clone()))
     });
     let inherited = Vec::from_iter(inherited);
-    file.extend(inherited);
+    configs.extend(inherited);
 }
 
 /// Checks that a `server.properties` file meant for a cluster lists the controllers. `voters` is the value of

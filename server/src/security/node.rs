@@ -178,6 +178,14 @@ impl Security {
         if let Some(with_sasl) = controller.filter(|it| it.protocol.has_sasl())
             && let Some(secret) = with_sasl.derive_secret(&self.configs, flags.jaas_file.as_deref())?
         {
+            let own = Scope::for_listener(&with_sasl.name, &self.configs).most_specific();
+            if with_sasl.protocol == Protocol::SaslSsl && own.text("ssl.client.auth") == Some("required") {
+                return Err(format!(
+                    "The controller listener {} requires both a certificate and a password, but Corelog's nodes present \
+                     only one of them. Give all nodes the same --cluster-secret FILE, or make the listener SSL",
+                    with_sasl.name
+                ));
+            }
             return install_derived_secret(&secret, cluster, flags);
         }
         let with_tls = controller.filter(|it| it.protocol == Protocol::Ssl);

@@ -94,6 +94,7 @@ impl Nodes {
             ("etc/kafka/secrets/node.pem", &(key.serialize_pem() + &certificate)),
             ("etc/kafka/secrets/ca.crt", &self.ca.1),
             ("etc/kafka/secrets/credentials", "unused\n"),
+            ("data-0/.mounted", ""),
             ("init/rack.id", "zone-a\n"),
             ("secrets.txt", "kafka=secret"),
         ] {
@@ -393,6 +394,25 @@ fn nodes_authenticate_with_the_password_of_the_controller_listener() {
     assert!(!nodes.log(3).contains("joined cluster"));
     let with_kerberos = format!("{broker}sasl.mechanism.controller.protocol=GSSAPI");
     assert!(nodes.check(4, &with_kerberos, &["--insecure"]).unwrap_err().contains("--cluster-secret"));
+    let with_both = broker.replace("CONTROLLER:SASL_PLAINTEXT", "CONTROLLER:SASL_SSL")
+        + "listener.name.controller.ssl.client.auth=required";
+    assert!(nodes.check(4, &with_both, &["--insecure"]).unwrap_err().contains("both a certificate and a password"));
+}
+
+/// Otherwise the general trust store, which has the clients' CAs, would decide which peers are nodes.
+#[test]
+fn the_inter_node_port_uses_the_trust_store_of_the_controller_listener_wherever_it_is_set() {
+    let nodes = Nodes::new(30);
+    nodes.provision(1, "node");
+    let file = "process.roles=controller\nnode.id=1\nlog.dirs=data\ncontroller.quorum.voters=1@127.0.0.1:21093\n\
+                listeners=CONTROLLER://127.0.0.1:21093\ncontroller.listener.names=CONTROLLER\n\
+                listener.security.protocol.map=CONTROLLER:SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n\
+                ssl.keystore.location=etc/kafka/secrets/node.pem\nssl.truststore.location=certs/ca.crt\n";
+    nodes.check(1, file, &[]).unwrap();
+    let own = "listener.name.controller.ssl.truststore.location=missing.crt";
+    assert!(nodes.check(1, file, &["--set", own]).unwrap_err().contains("missing.crt"));
+    let with_other_setting = format!("{file}{own}\nlistener.name.cluster.ssl.enabled.protocols=TLSv1.3");
+    assert!(nodes.check(1, &with_other_setting, &[]).unwrap_err().contains("missing.crt"));
 }
 
 #[test]

@@ -139,6 +139,30 @@ fn files_of_other_programs_count() {
     assert!(broker.offset_at(0, -2, false).offset > 0 && broker.disk_usage() <= LIMIT / 100 * 90);
 }
 
+#[test]
+fn a_file_that_exceeds_the_limit_by_itself_deletes_no_records() {
+    let broker = broker();
+    (0..70).for_each(|number| assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None));
+    broker.world.put_file(broker.node, Path::new("/data/@quarantine/old"), &vec![0; LIMIT as usize]);
+    broker.world.run_for(Duration::from_secs(20));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+    assert_ne!(broker.append_keyed(broker.id(0), 70), ErrorCode::None);
+}
+
+#[test]
+fn reserves_and_other_files_count_only_after_the_upgrade() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let settings =
+        Settings::new(1, [("corelog.version.max".to_owned(), "3".to_owned())].into()).expect("valid settings");
+    let node = world.add_node();
+    let broker = Broker::start(world, node, NodeConfig { settings, ..config(LIMIT) }, 1, &[("segment.ms", "1000")]);
+    for number in 0..(MAX_RECORD_BYTES / VALUE_BYTES as u64) as i64 + 10 {
+        assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None);
+    }
+    broker.world.run_for(Duration::from_secs(20));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+}
+
 /// Counting the startup reserves against such a limit would delete every record of an existing node.
 #[test]
 fn limit_below_the_fixed_part_stops_only_a_new_node() {

@@ -358,7 +358,7 @@ fn resumed_broker_reads_heartbeats_before_expiring_sessions() {
 }
 
 #[test]
-fn full_disk_rejects_commits_but_keeps_members() {
+fn full_disk_keeps_members_and_soon_accepts_commits_again() {
     let options = BrokerOptions { journal_bytes: 1 << 20, ..options() };
     let cluster = Cluster::new(5, Faults::none(), options, Rc::default());
     start(&cluster);
@@ -380,7 +380,7 @@ fn full_disk_rejects_commits_but_keeps_members() {
     cluster.world.fill_disk(cluster.broker, 0);
     let last = step("until refused", member.clone(), 1);
     // This phase outlasts the session timeout.
-    step("while full", member.clone(), last);
+    let last = step("while full", member.clone(), last);
     cluster.world.set_disk_capacity(cluster.broker, 1 << 40);
     assert_eq!(step("until taken", member, last), last + 1);
 }
@@ -453,6 +453,7 @@ async fn run_phase(
             panic!("the journal never fills");
         }
         "while full" => {
+            let (first, mut last) = (last, last);
             for round in 0..30 {
                 io.sleep(Duration::from_millis(500)).await;
                 let began = io.now();
@@ -462,9 +463,12 @@ async fn run_phase(
                     io.now().since(began) < Duration::from_secs(1),
                     "heartbeats and offset fetches stay fast on a full disk"
                 );
-                let rejected = commit_as(connection, member, last + 7).await?;
-                assert!(rejected.retriable(), "{rejected:?}");
+                match commit_as(connection, member, last + 7).await? {
+                    ErrorCode::None => last += 7,
+                    rejected => assert!(rejected.retriable() && last == first, "{rejected:?} in round {round}"),
+                }
             }
+            assert!(last > first, "commits are accepted once the broker has released space");
             Ok(last)
         }
         _ => {

@@ -21,10 +21,12 @@ use super::file_scan::ScannedBytes;
 use crate::io::{DiskSpace, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
+use crate::metadata::features;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::message::{DiskReply, DiskRequest};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
+use crate::version::Version;
 
 /// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +52,8 @@ impl MaxDisk {
         if holds_fixed_part(limit, fixed_bytes) {
             return Ok(());
         }
+        // A larger limit counts the reserves, so it must grow by that much to leave the same space for records.
+        let equivalent = if has_run { limit + reserve_bytes.div_ceil(LOW_WATER_PERCENT) * 100 } else { 0 };
         let problem = format!(
             "--max-disk is {}MiB, but the journals (one write-ahead log per core) need {}MiB and the space reserved \
              for a restart on a full disk needs {}MiB; set --max-disk to at least {}MiB, or reduce --journal or \
@@ -57,7 +61,7 @@ impl MaxDisk {
             limit >> 20,
             journal_bytes >> 20,
             reserve_bytes >> 20,
-            (fixed_bytes.div_ceil(MAX_FIXED_PERCENT) * 100).div_ceil(1 << 20)
+            (fixed_bytes.div_ceil(MAX_FIXED_PERCENT) * 100).max(equivalent).div_ceil(1 << 20)
         );
         if !has_run || limit <= journal_bytes / LOW_WATER_PERCENT * 100 {
             return Err(problem);
@@ -117,6 +121,9 @@ struct LimitUsage<'a> {
     limit: u64,
     /// Bytes of deleted segments whose space has not been freed yet. They are included in `used`.
     pending_deletion: u64,
+    /// The size of other files, if they are so large that deleting every segment would not meet the limit. They are
+    /// included in `used`, and stop producers, but are no reason to delete records.
+    irreducible: u64,
     /// The disk that the limit applies to. `None` for the broker-wide limit.
     disk: Option<&'a Disk>,
 }
@@ -134,7 +141,7 @@ impl LimitUsage<'_> {
             }
             _ => (0, u64::MAX),
         };
-        LimitUsage { used, limit, pending_deletion: disk.pending_deletion, disk: Some(disk) }
+        LimitUsage { used, limit, pending_deletion: disk.pending_deletion, irreducible: 0, disk: Some(disk) }
     }
 }
 
@@ -185,14 +192,16 @@ impl MaxDiskEnforcer {
         let sum = |bytes: fn(&ShardUsage) -> u64| usages.iter().map(bytes).sum::<u64>();
         let reserve_bytes = sum(|usage| usage.reserve_bytes);
         let fixed_bytes = sum(|usage| usage.journal_bytes) + reserve_bytes;
-        let exempt_bytes = if holds_fixed_part(limit, fixed_bytes) { 0 } else { reserve_bytes };
+        // Earlier builds count neither reserves nor other files, and a rollback could not undo a deletion.
+        let counts_all = features::version(&self.context.image()) >= Version::V4;
+        let exempt_bytes = if counts_all && holds_fixed_part(limit, fixed_bytes) { 0 } else { reserve_bytes };
+        let other_bytes = if counts_all { scanned.other } else { 0 };
+        let without_records = fixed_bytes.max(scanned.journals) - exempt_bytes + other_bytes;
         // The copy of a moving partition is temporary, so it is no reason to delete records.
         let pending_deletion = disks.iter().map(|disk| disk.pending_deletion).sum::<u64>() + scanned.moving;
-        let used = fixed_bytes.max(scanned.journals) - exempt_bytes
-            + sum(|usage| usage.record_bytes)
-            + scanned.other
-            + pending_deletion;
-        let all = LimitUsage { used, limit, pending_deletion, disk: None };
+        let used = without_records + sum(|usage| usage.record_bytes) + pending_deletion;
+        let irreducible = if without_records >= limit / 100 * LOW_WATER_PERCENT { other_bytes } else { 0 };
+        let all = LimitUsage { used, limit, pending_deletion, irreducible, disk: None };
         for disk in disks {
             let is_urgent =
                 disk.needs_space() || all.is_urgent() || LimitUsage::of_disk(self.max_disk, disk).is_urgent();
@@ -215,8 +224,9 @@ impl MaxDiskEnforcer {
     /// `already_deleted` means that segments were just deleted for another limit. Nothing is deleted then, because
     /// `usage` does not reflect the freed space yet.
     async fn enforce_disk_limit(&self, usage: &LimitUsage<'_>, state: &mut LimitState, already_deleted: bool) -> bool {
-        let LimitUsage { used, limit, pending_deletion, disk } = *usage;
-        let excess = used.saturating_sub(pending_deletion).saturating_sub(limit / 100 * LOW_WATER_PERCENT);
+        let LimitUsage { used, limit, pending_deletion, irreducible, disk } = *usage;
+        let excess =
+            used.saturating_sub(pending_deletion + irreducible).saturating_sub(limit / 100 * LOW_WATER_PERCENT);
         let has_waiters = state.is_full || disk.is_some_and(|disk| disk.has_waiters);
         // Other programs may have filled the disk while the broker is below its limit. In that case, delete old records
         // only when new ones need the space.

@@ -84,6 +84,8 @@ pub(crate) fn read_follower_after_crash() {
         write_other_keys(&client, 100);
         // Keep the crashed follower electable, in the ELR.
         client.set_config(TOPIC_RESOURCE, "keyed", "min.insync.replicas", "2");
+        // Otherwise the follower writes the old records to a segment at once, and checkpoints its high watermark.
+        client.set_config(TOPIC_RESOURCE, "keyed", "segment.ms", "3600000");
         client.move_to(&[3, 2], 2);
         client.kill(&brokers[1]);
         cluster.world.block_link(brokers[2].broker, brokers[1].broker);

@@ -208,21 +208,22 @@ pub(crate) fn fill_disk_during_outage() {
         client.set_config(TOPIC_RESOURCE, "kept", "local.retention.bytes", "-2");
         client.move_to(&[2], 1);
         client.kill(broker);
-        broker.max_disk.set(Some(MaxDisk::Bytes(broker.sizes().0 + 500_000)));
-        broker.start(1, false);
+        let used: u64 = client.cluster.world.files(broker.broker).iter().map(|(_, bytes)| bytes).sum();
+        broker.max_disk.set(Some(MaxDisk::Bytes(used * 4 / 3)));
+        broker.start(broker.shards(), false);
         client.move_to(&[2], 1);
         tiering.store.set_mode(OUTAGE);
-        let batch = |number: u64| records(number * 500..(number + 1) * 500);
+        let batch = |number: u64| records(number * 2_000..(number + 1) * 2_000);
         let is_rejected = |number: &u64| {
             let number = *number;
             client.cluster.world.run_for(ms(1_000));
             client.retry(async move |clients, router, id| {
                 router.refresh().await?;
-                let bytes = load::batch_of(&router.io, &batch(number), (7, 0, number as i32 * 500), false);
+                let bytes = load::batch_of(&router.io, &batch(number), (7, 0, number as i32 * 2_000), false);
                 Ok(load::send(clients, router, id, &mut [(batch(number), bytes)].into()).await.is_err())
             })
         };
-        let rejected = (0..40).find(is_rejected);
+        let rejected = (0..100).find(is_rejected);
         assert_eq!(client.offset(LOCAL_START), 0, "records that were not uploaded have been deleted");
         let rejected = rejected.expect("the limit is reached");
         tiering.heal();

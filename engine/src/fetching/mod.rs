@@ -150,7 +150,7 @@ pub struct FetchSessionResponse {
     pub included: Vec<bool>,
 }
 
-/// An operation on a session that another core's [`FetchSessions`] holds. Each variant calls the method of its name.
+/// An operation on a session that another core's `FetchSessions` holds. Each variant calls the method of its name.
 #[derive(Debug)]
 pub enum SessionCall {
     /// Asks for the memory of the session with this id.

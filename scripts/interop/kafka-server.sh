@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs one Apache Kafka node in the foreground, for `run.sh --kafka`. Formats DATA_DIR if it is new.
 #   scripts/interop/kafka-server.sh JAR_DIR DATA_DIR PORT CONTROLLER_PORT
-# Apart from the replication of internal topics, which must fit one node, all settings have Kafka's defaults.
+# Apart from the replication of internal topics, which must fit one node, and the addresses, all settings have Kafka's defaults.
 set -euo pipefail
 DATA_DIR=$2 BROKER=127.0.0.1:$3 CONTROLLER=127.0.0.1:$4
 JAVA=(java -XX:+UseSerialGC -Xmx1g -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$1/*")
@@ -10,6 +10,7 @@ cat >"$DATA_DIR.properties" <<END
 process.roles=broker,controller
 node.id=1
 listeners=PLAINTEXT://$BROKER,CONTROLLER://$CONTROLLER
+advertised.listeners=PLAINTEXT://$BROKER,CONTROLLER://$CONTROLLER
 controller.listener.names=CONTROLLER
 controller.quorum.bootstrap.servers=$CONTROLLER
 log.dirs=$DATA_DIR

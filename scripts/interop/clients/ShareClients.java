@@ -126,13 +126,15 @@ public final class ShareClients {
         try (Member member = new Member(name, 500)) {
             List<ConsumerRecord<String, String>> records = member.take();
             same(offsets(records), range(0, 100));
-            int deliveriesOfFirst = 0;
-            while (records.get(0).offset() < 100) {
-                deliveriesOfFirst += records.get(0).offset() == 0 ? 1 : 0;
+            // Later records can overtake the released ones, so only the total is certain.
+            int deliveries = records.size();
+            while (deliveries < 2 * 150) {
                 same(member.finish(records, AcknowledgeType.RELEASE), Optional.empty());
                 records = member.take();
+                deliveries += records.size();
             }
-            same(deliveriesOfFirst, 2);
+            same(member.finish(records, AcknowledgeType.RELEASE), Optional.empty());
+            same(deliveries + member.consumer.poll(Duration.ofSeconds(1)).count(), 2 * 150);
         }
     }
 

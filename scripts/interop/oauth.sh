@@ -1,5 +1,5 @@
-# Checks that a broker with a JWKS starts only if it verifies the audience and issuer of tokens, or is told not to. Each
-# check starts its own broker from a server.properties file.
+# Checks that a broker with a JWKS starts only if it verifies the audience and issuer of tokens, or if a setting waives that.
+# Each check starts its own broker from a server.properties file.
 
 # oauth_broker SETTING...: replaces the shell with a broker that has an OAUTHBEARER listener on OAUTH_PORT.
 oauth_broker() {

@@ -625,7 +625,7 @@ impl DirUsage {
 pub struct QuotaGrant {
     /// Bytes of disk space granted to the shard for producers' appends, on top of what it has left from earlier grants.
     pub extra_bytes: u64,
-    /// True if the shard must give up the rest of its earlier grants, because that space is no longer free.
+    /// True if the shard must release the rest of its earlier grants, because that space is no longer free.
     pub revokes: bool,
     /// The bytes that the broker may still write before it reaches a `--max-disk` size.
     pub below_max_disk: u64,

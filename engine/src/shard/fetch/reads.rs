@@ -180,7 +180,7 @@ impl Fetcher {
                 Ok(ReadOutcome::Corrupt) => return ReadPart::rejected(ErrorCode::CorruptMessage),
                 Err(error) => return read_failed(from, &log, &error),
             };
-            // A consumer advances only over batches, so it would stay below the end offset that it is told.
+            // A consumer advances only over batches, so it would stay below the end offset that the broker reports.
             if let Some(end) = gap_end.filter(|_| records.is_empty()) {
                 let batch = log.borrow().gap_batch(end);
                 return match at_least_one || batch.len() <= max_bytes {

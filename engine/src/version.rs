@@ -24,11 +24,13 @@ impl Version {
     pub const V3: Version = Version(3);
     /// Adds the features of Kafka 4.4, and replicates the time at which the leader received each record.
     pub const V4: Version = Version(4);
+    /// Marks the latest snapshot in the logs of the group and transaction coordinators.
+    pub const V5: Version = Version(5);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V4;
+    pub const LATEST: Version = Version::V5;
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {

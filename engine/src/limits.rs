@@ -322,8 +322,8 @@ pub(crate) const MAX_CONCURRENT_REGEX_LOOKUPS: usize = 3;
 /// memory.
 pub const NAMED_OFFSETS_BYTES: usize = 64 << 20;
 
-/// Fixed memory overhead of one transactional id in the transaction coordinator, in bytes. The id's total memory use is
-/// estimated as this plus twice the size of its log record.
+/// Fixed memory overhead of a transactional id with a transaction in progress, in bytes. The id's total memory use is
+/// estimated as this plus twice the size of its log record. An idle id is packed into about 35 bytes.
 ///
 /// Unused ids are freed after `transactional.id.expiration.ms`.
 pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 400;

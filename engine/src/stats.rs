@@ -261,6 +261,8 @@ pub struct HousekeepingStats {
     /// The number of partitions that cannot be fully compacted, because their log compaction failed recently or is
     /// blocked.
     pub uncleanable: Gauge,
+    /// Bytes of internal topics that coordinators have replayed to load their state.
+    pub coordinator_loaded_bytes: Counter,
     /// Segment bytes that the background corruption check has verified.
     pub scrubbed_bytes: Counter,
     /// The number of offset ranges found to be corrupt by the background task that verifies segment files.

@@ -14,6 +14,7 @@
 mod admission;
 mod loading;
 pub(super) mod markers;
+mod snapshot_mark;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,6 +48,7 @@ use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage, features};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
+use crate::version::Version;
 use admission::{RegexLookups, WaitQueue};
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
@@ -65,6 +67,8 @@ const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for deleting obsolete records from a coordinator's log. The deletion is complete once the new log start
 /// offset is durable.
 const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The broker config for the time between a coordinator's snapshot and the deletion of the records before it.
+const MIN_RETENTION_MS: &str = "internal.topic.min.retention.ms";
 /// Delay before a coordinator retries work that it could not do because the journal (write-ahead log) was full.
 const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If the coordinators' timeout check runs this late, the core is assumed to have been paused. Expiry is then postponed
@@ -73,7 +77,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Reserves 1/16 of coordinator memory for existing consumer groups and transactional ids, so that new ones cannot
 /// starve them. Groups and transactions have separate memory limits, each with its own reserve.
 const EXISTING_RESERVE_DIVISOR: usize = 16;
-/// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
+/// Upper limit on the size of a batch header plus one record's framing and snapshot mark (excluding key and value), in
+/// bytes.
 const BATCH_OVERHEAD: usize = 128;
 
 /// The coordinators of one core.
@@ -171,6 +176,8 @@ struct CoordinatorSlot {
     /// True while this coordinator has produced records that are not in its partition yet, because they are waiting for
     /// space in the journal (write-ahead log).
     appending: bool,
+    /// The first offset of the latest complete snapshot, until a record carries its [mark](snapshot_mark).
+    unmarked_snapshot: Option<i64>,
     /// The part of the memory budget that is reserved for this coordinator's in-memory state.
     reservation: Reservation,
 }
@@ -191,6 +198,7 @@ impl CoordinatorSlot {
             tickets: BTreeMap::new(),
             deferred: VecDeque::new(),
             appending: false,
+            unmarked_snapshot: None,
             reservation,
         }
     }
@@ -696,10 +704,11 @@ impl Coordinators {
     /// Appends the records in `step`, a coordinator's output for one event, to partition `id`. Returns false if they
     /// could not all be appended.
     async fn append_step(&self, id: PartitionId, step: &Step) -> bool {
+        let mark = self.next_mark(id, step);
         if step.records.is_empty() {
             return true;
         }
-        let batches = batches_of(&step.records, step.producer, self.context.io.wall_clock_ms());
+        let batches = batches_of(&step.records, step.producer, mark.as_deref(), self.context.io.wall_clock_ms());
         let (mut first_offset, epoch) = (None, self.context.leads_in(id));
         for batch in batches {
             if batch.len() > self.context.max_batch_bytes {
@@ -741,11 +750,29 @@ impl Coordinators {
         true
     }
 
-    /// Deletes a coordinator's records below `offset` in the background, by advancing the log start offset of partition
-    /// `id`. A failure is not retried, because the next deletion covers these records too.
+    /// Returns the snapshot mark for the last record of `step`, if one is due. If the step has no record, the mark waits
+    /// for the next step that has one.
+    fn next_mark(&self, id: PartitionId, step: &Step) -> Option<Vec<u8>> {
+        let mut slots = self.slots.borrow_mut();
+        let unmarked = &mut slots.get_mut(&id)?.unmarked_snapshot;
+        *unmarked = step.first_needed_offset.or(*unmarked);
+        let offset = unmarked.take_if(|_| !step.records.is_empty())?;
+        (features::version(&self.context.image()) >= Version::V5).then(|| snapshot_mark::encode(id.topic_id, offset))
+    }
+
+    /// Deletes a coordinator's records below `offset`, by advancing the log start offset of partition `id`. The
+    /// deletion waits for `internal.topic.min.retention.ms`, so that readers of the topic see every record.
+    ///
+    /// A failure is not retried, because the next deletion covers these records too. After a leader change, the new
+    /// coordinator starts the wait again.
     fn trim_coordinator_log(self: &Rc<Self>, id: PartitionId, offset: i64) {
-        let this = self.clone();
+        let (this, epoch) = (self.clone(), self.context.leads_in(id));
+        let delay_ms = self.context.image().broker_values(&self.context.settings).number(MIN_RETENTION_MS);
         self.context.io.spawn(Class::Background, async move {
+            this.context.io.sleep(Duration::from_millis(delay_ms as u64)).await;
+            if this.context.leads_in(id) != epoch {
+                return;
+            }
             let deadline = Instant(this.context.io.now().0.saturating_add(DELETE_RECORDS_TIMEOUT.as_nanos() as u64));
             if let Err(error) = this.deleter.delete_internal_records(id, offset, deadline).await {
                 tracing::warn!(
@@ -825,20 +852,22 @@ fn reject(queued: Option<(Ticket, ReplyTo)>, error: ErrorCode) {
     }
 }
 
-/// Encodes `records` as batches of at most [`COORDINATOR_BATCH_BYTES`] each, unless a single record is larger.
-fn batches_of(records: &[Record], producer: Option<Producer>, now_ms: i64) -> Vec<Vec<u8>> {
+/// Encodes `records` as batches of at most [`COORDINATOR_BATCH_BYTES`] each, unless a single record is larger. The
+/// last record carries the snapshot `mark`.
+fn batches_of(records: &[Record], producer: Option<Producer>, mark: Option<&[u8]>, now_ms: i64) -> Vec<Vec<u8>> {
     let mut builder = BatchBuilder::new();
     if let Some(Producer { id, epoch }) = producer {
         builder = builder.producer(id, epoch, -1).transactional(true);
     }
     let mut batches = Vec::with_capacity(1);
-    for record in records {
+    for (count, record) in (1..).zip(records) {
         let size = record.size_bytes();
         if !builder.is_empty() && builder.size() + size > COORDINATOR_BATCH_BYTES {
             batches.push(builder.finish());
             builder.clear();
         }
-        builder.append(now_ms, Some(&record.key), record.value.as_deref(), &[]);
+        let header = mark.filter(|_| count == records.len()).map(|mark| (snapshot_mark::HEADER, Some(mark)));
+        builder.append(now_ms, Some(&record.key), record.value.as_deref(), header.as_slice());
     }
     batches.push(builder.finish());
     batches

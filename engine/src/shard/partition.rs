@@ -344,6 +344,14 @@ impl Partition {
         self.is_internal
     }
 
+    /// Returns the log start offset that readers see.
+    ///
+    /// To readers, an internal topic is a compacted topic. Its coordinator has appended all live keys again before it
+    /// deletes records, so the deleted offsets are a gap that a read skips, and the log still starts at 0.
+    fn visible_start(&self, log: &Log) -> i64 {
+        if self.is_internal { 0 } else { log.earliest_offset() }
+    }
+
     /// Returns true if `--max-disk` may delete this partition's oldest records. Internal and compact-only topics are
     /// exempt.
     pub(crate) fn allows_disk_limit_deletion(&self) -> bool {
@@ -693,7 +701,7 @@ impl Partition {
             high_watermark,
             last_stable_offset,
             // The local start follows a deletion in the metadata only a little later.
-            log_start_offset: log.earliest_offset().min(last_stable_offset.max(log.log_start_offset())),
+            log_start_offset: self.visible_start(&log).min(last_stable_offset.max(log.log_start_offset())),
             ..ReadPart::rejected(ErrorCode::None)
         };
         let (start, stable) = (frame.log_start_offset, frame.last_stable_offset);
@@ -708,7 +716,7 @@ impl Partition {
                 return ReadPart { diverging_epoch: Some((epoch, epoch_end)), ..frame };
             }
         }
-        if offset > log.log_end_offset() || offset < log.earliest_offset() {
+        if offset > log.log_end_offset() || offset < self.visible_start(&log) {
             return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
         }
         frame
@@ -733,7 +741,8 @@ impl Partition {
         let log = self.log.borrow();
         let offset = match timestamp {
             -1 => self.visible_end(read_committed),
-            -2 => log.earliest_offset(),
+            -2 => self.visible_start(&log),
+            -4 if self.is_internal => self.visible_start(&log),
             -4 => log.earliest_offset().max(log.log_start_offset()),
             -5 if log.has_remote_records() => log.remote().end - 1,
             -6 if log.is_tiered() => log.earliest_offset().max(log.remote().end),

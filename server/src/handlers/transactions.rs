@@ -601,6 +601,12 @@ async fn describe_one<'i>(broker: &Broker, id: &Str<'i>) -> Result<TransactionSt
     })
 }
 
+/// Memory for one entry of a ListTransactions response while it is built, in bytes, besides two copies of its id.
+const LISTED_TRANSACTION_BYTES: usize = 100;
+/// A ListTransactions response may use the node's memory divided by this number. Idle ids are stored in far less memory
+/// than their listing needs.
+const LISTING_MEMORY_DIVISOR: u64 = 4;
+
 /// Handles ListTransactions: lists the transactional ids coordinated by this broker that match the filters.
 ///
 /// # Errors
@@ -621,28 +627,28 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         context.respond(&ListTransactionsResponse { error_code: error.code(), ..Default::default() })
     };
     // Take the permit first, because the compiled pattern may use megabytes.
-    let _permit = response_permit(broker).await;
+    let mut permit = response_permit(broker).await;
     let pattern = match pattern(request.transactional_id_pattern.as_deref()) {
         Ok(pattern) => pattern,
         Err(error) => return reject(error),
     };
     let (states, producer_ids) = (Arc::new(states), Arc::new(request.producer_id_filters.iter().copied().collect()));
-    let requested: Vec<_> = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction)
-        .into_iter()
-        .map(|id| {
-            let list = TransactionRequest::List {
-                states: states.clone(),
-                producer_ids: Arc::clone(&producer_ids),
-                older_than_ms: request.duration_filter,
-            };
-            node::coordinators::send_to_partition(&broker.core, id, coordinator::Request::Transaction(list))
-        })
-        .collect();
-    let mut transaction_states = Vec::new();
+    let (mut transaction_states, mut bytes) = (Vec::new(), 0);
     let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
-    for requested in requested {
-        let listed = match requested.wait().await? {
-            coordinator::Reply::Transaction(TransactionReply::Listed(listed)) => listed,
+    let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction);
+    let mut pages: Vec<_> = partitions.into_iter().rev().map(|partition| (partition, None)).collect();
+    while let Some((partition, after)) = pages.pop() {
+        let list = coordinator::Request::Transaction(TransactionRequest::List {
+            states: states.clone(),
+            producer_ids: Arc::clone(&producer_ids),
+            older_than_ms: request.duration_filter,
+            after,
+        });
+        let listed = match node::coordinators::send_to_partition(&broker.core, partition, list).wait().await? {
+            coordinator::Reply::Transaction(TransactionReply::Listed { transactions, resume_after }) => {
+                pages.extend(resume_after.map(|after| (partition, Some(after))));
+                transactions
+            }
             coordinator::Reply::Rejected(error) => return reject(error),
             other => unreachable!("unexpected coordinator reply to ListTransactions: {other:?}"),
         };
@@ -650,6 +656,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         for (id, producer, state) in listed {
             let may_see = allows(broker, context, Operation::Describe, Resource::TransactionalId(&id));
             if may_see && pattern.as_ref().is_none_or(|pattern| pattern.is_match(&id)) {
+                bytes += LISTED_TRANSACTION_BYTES + 2 * id.len();
                 transaction_states.push(list_transactions::TransactionState {
                     transactional_id: id.into(),
                     producer_id: producer.id,
@@ -660,6 +667,15 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
                 return reject(ErrorCode::InvalidRegularExpression);
             }
         }
+        if bytes as u64 > broker.config.node.memory_bytes / LISTING_MEMORY_DIVISOR {
+            tracing::warn!(
+                listed = transaction_states.len(),
+                "rejected a ListTransactions request with POLICY_VIOLATION, because the response needs more than a \
+                 quarter of --memory; filter the request by state, producer id or pattern"
+            );
+            return reject(ErrorCode::PolicyViolation);
+        }
+        permit.grow_or_overdraw(bytes.saturating_sub(permit.bytes())).await;
     }
     context.respond(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }

@@ -178,6 +178,10 @@ impl Renderer<'_> {
         });
         let help = "Partitions that cannot be compacted. The server log gives the reason.";
         self.gauge("corelog_uncleanable_partitions", help, |core| &core.housekeeping.uncleanable);
+        let help = "Bytes of internal topics that coordinators have replayed after a start or a leader change.";
+        self.counter("corelog_coordinator_loaded_bytes_total", help, |core| {
+            &core.housekeeping.coordinator_loaded_bytes
+        });
         let help = "Stored bytes read by the background scrub, which checks for corruption.";
         self.counter("corelog_scrubbed_bytes_total", help, |core| &core.housekeeping.scrubbed_bytes);
         let help = "Offset ranges found corrupt on disk. The server log lists them.";

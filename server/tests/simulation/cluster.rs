@@ -249,7 +249,12 @@ impl Broker {
     pub(crate) fn start_again(&self, shards: usize, accept_loss: bool) {
         self.ready.set(false);
         self.shards.set(shards);
-        let options = self.options.borrow().clone();
+        let mut options = self.options.borrow().clone();
+        if options.snapshot_after_bytes.is_some() {
+            // A run is too short for the default. With the longest delay, most loads start at a snapshot mark.
+            let delay_ms = ["0", "200", "20000"][self.world.seed() as usize % 3];
+            options.settings.entry("internal.topic.min.retention.ms".to_owned()).or_insert(delay_ms.to_owned());
+        }
         let node = NodeConfig {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,

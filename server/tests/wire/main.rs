@@ -13,5 +13,6 @@ mod groups;
 mod harness;
 mod hostile;
 mod identity;
+mod internal_topics;
 mod order;
 mod share_groups;

@@ -9,23 +9,27 @@
 //! - Once a decision is durable, producers with an earlier epoch are fenced.
 
 pub mod state;
+mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::snapshots::{SnapshotProgress, SnapshotScheduler};
 use super::{Context, Markers, Producer, Record, Reply, Step, Ticket};
-use crate::limits::TRANSACTIONAL_ID_BYTES;
+use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS, TRANSACTIONAL_ID_BYTES};
 use crate::protocol::data::TransactionLogKey;
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, ErrorCode};
 use state::{LAST_EPOCH, NO_EPOCH, Partitions, RECORD_TYPE, State, Transaction, tombstone};
+use table::TransactionTable;
 
 /// Interval between scans for expired transactional ids.
 const EXPIRY_INTERVAL_MS: u64 = 3_600_000;
+/// Estimated memory of one producer id in a set, in bytes.
+const SUSPECT_ID_BYTES: usize = 24;
 
 /// The settings of the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +106,7 @@ pub enum TransactionRequest {
         /// The transactional id to describe.
         transactional_id: String,
     },
-    /// Lists the transactional ids that match all filters. The reply is [`TransactionReply::Listed`].
+    /// Lists the next few transactional ids that match all filters. The reply is [`TransactionReply::Listed`].
     List {
         /// Lists only transactions that are in one of these states. An empty set matches all.
         states: Arc<BTreeSet<State>>,
@@ -110,6 +114,8 @@ pub enum TransactionRequest {
         producer_ids: Arc<BTreeSet<i64>>,
         /// Includes only transactions that started more than this long ago. A negative value matches all.
         older_than_ms: i64,
+        /// The `resume_after` of the previous reply, or `None` to start with the first id.
+        after: Option<String>,
     },
 }
 
@@ -145,16 +151,19 @@ pub enum TransactionReply {
     Partitions(Vec<(String, i32, ErrorCode)>),
     /// The state of the transactional id.
     Described(Box<Transaction>),
-    /// The matching transactional ids, with their producers and states.
-    Listed(Vec<(String, Producer, State)>),
+    /// One page of a listing.
+    Listed {
+        /// The matching transactional ids, with their producers and states. A page may be empty.
+        transactions: Vec<(String, Producer, State)>,
+        /// The id after which the next page starts, or `None` on the last page.
+        resume_after: Option<String>,
+    },
 }
 
 /// The transaction coordinator for one `__transaction_state` partition.
 pub(crate) struct TransactionCoordinator {
     config: TransactionConfig,
-    ids: BTreeMap<String, Transaction>,
-    /// Estimated memory used by the state of all transactional ids, in bytes.
-    bytes: usize,
+    ids: TransactionTable,
     /// The time at which each ongoing transaction times out, with its transactional id. Times are in milliseconds since
     /// the Unix epoch.
     deadlines: BTreeSet<(i64, String)>,
@@ -169,6 +178,8 @@ pub(crate) struct TransactionCoordinator {
     wall_ahead_ms: i64,
     /// Monotonic time of the next scan for expired transactional ids.
     next_expiry_ms: u64,
+    /// The last transactional id that the scan in progress has checked for expiry.
+    expiry_cursor: Option<String>,
     snapshots: SnapshotScheduler,
     /// The last transactional id written to the snapshot in progress, or `None` before the first. A snapshot is written
     /// in chunks, in id order, and the next chunk resumes after this id.
@@ -182,13 +193,13 @@ impl TransactionCoordinator {
     pub(crate) fn new(config: TransactionConfig, snapshot_after_bytes: u64) -> TransactionCoordinator {
         TransactionCoordinator {
             config,
-            ids: BTreeMap::new(),
-            bytes: 0,
+            ids: TransactionTable::default(),
             deadlines: BTreeSet::new(),
             resumed: Vec::new(),
             suspect_producer_ids: BTreeSet::new(),
             wall_ahead_ms: 0,
             next_expiry_ms: EXPIRY_INTERVAL_MS,
+            expiry_cursor: None,
             snapshots: SnapshotScheduler::new(snapshot_after_bytes),
             written: None,
         }
@@ -206,12 +217,10 @@ impl TransactionCoordinator {
         }
         let key: TransactionLogKey<'_> = decode_key(key)?;
         let transaction = value.map(Transaction::decode).transpose()?;
-        let id = key.transactional_id.to_string();
-        self.remove(&id);
-        if let Some(transaction) = transaction {
+        if let Some(transaction) = &transaction {
             self.suspect_producer_ids.remove(&transaction.producer.id);
-            self.insert(&id, transaction);
         }
+        self.replace(&key.transactional_id, transaction);
         Ok(())
     }
 
@@ -221,7 +230,7 @@ impl TransactionCoordinator {
     /// The old producer ids are unsafe, because the lost records may have bumped their epochs. If the same id and epoch
     /// were handed out twice, partitions would discard the new producer's first batches as duplicates.
     pub(crate) fn replay_loss(&mut self) {
-        self.suspect_producer_ids.extend(self.ids.values().map(|transaction| transaction.producer.id));
+        self.suspect_producer_ids.extend(self.ids.iter_after(None).map(|(_, transaction)| transaction.producer.id));
     }
 
     /// Prepares the coordinator for service after it has loaded its log. Transactions found in `PrepareCommit` or
@@ -229,8 +238,8 @@ impl TransactionCoordinator {
     pub(crate) fn on_loaded(&mut self, context: &mut Context<'_>) {
         self.update_clock_offset(context);
         self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
-        let prepared = self.ids.iter().filter(|(_, transaction)| transaction.state.is_prepared());
-        self.resumed = prepared.map(|(id, _)| id.clone()).collect();
+        let prepared = self.ids.in_progress_after(None).filter(|(_, transaction)| transaction.state.is_prepared());
+        self.resumed = prepared.map(|(id, _)| id.into_owned()).collect();
     }
 
     fn update_clock_offset(&mut self, context: &Context<'_>) {
@@ -239,7 +248,7 @@ impl TransactionCoordinator {
 
     /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
-        if request.id().is_some_and(|id| !self.ids.contains_key(id)) {
+        if request.id().is_some_and(|id| self.ids.get(id).is_none()) {
             context.exclude_reserved_memory();
         }
         let max_growth = TRANSACTIONAL_ID_BYTES + 4 * context.max_record_bytes;
@@ -247,26 +256,26 @@ impl TransactionCoordinator {
             return self.dispatch(context, ticket, request);
         }
         let id = request.id().map(str::to_owned);
-        let before = id.as_ref().and_then(|id| self.ids.get(id).cloned());
-        let bytes_before = self.bytes;
+        let before = id.as_ref().and_then(|id| self.ids.get(id)).map(Cow::into_owned);
+        let max_bytes = self.memory_bytes().saturating_add(context.memory_left);
         let step = self.dispatch(context, ticket, request);
+        // The size of an idle id varies by a few bytes, which must not keep its next producer from fencing the last.
+        let is_idle = |id: &String| self.ids.get(id).is_some_and(|transaction| transaction.state.is_idle());
+        let fits = self.memory_bytes() <= max_bytes || (before.is_some() && id.as_ref().is_some_and(is_idle));
         let error = match () {
             () if !context.has_space && !step.records.is_empty() => ErrorCode::CoordinatorNotAvailable,
-            () if self.bytes > bytes_before.saturating_add(context.memory_left) => ErrorCode::CoordinatorLoadInProgress,
+            () if !fits => ErrorCode::CoordinatorLoadInProgress,
             () => return step,
         };
         // The change does not fit on disk or in memory, so roll it back.
         let id = id.expect("a request that changes state has a transactional id");
-        self.remove(&id);
-        if let Some(before) = before {
-            self.insert(&id, before);
-        }
+        self.replace(&id, before);
         Step::rejected(ticket, error)
     }
 
     /// Returns the estimated size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.bytes
+        self.ids.memory_bytes() + SUSPECT_ID_BYTES * self.suspect_producer_ids.len()
     }
 
     fn dispatch(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
@@ -298,18 +307,18 @@ impl TransactionCoordinator {
                     needs_record = false;
                 }
                 if needs_record {
-                    step.records.push(self.ids[&transactional_id].record(&transactional_id));
+                    step.records.push(self.existing(&transactional_id).record(&transactional_id));
                 }
                 response
             }
             TransactionRequest::Describe { transactional_id } => {
-                let found = self.ids.get(&transactional_id).cloned();
+                let found = self.ids.get(&transactional_id).map(Cow::into_owned);
                 found
                     .map(|found| TransactionReply::Described(Box::new(found)))
                     .ok_or(ErrorCode::TransactionalIdNotFound)
             }
-            TransactionRequest::List { states, producer_ids, older_than_ms } => {
-                Ok(self.list(&states, &producer_ids, older_than_ms, now_ms))
+            TransactionRequest::List { states, producer_ids, older_than_ms, after } => {
+                Ok(self.list(&states, &producer_ids, older_than_ms, after.as_deref(), now_ms))
             }
         };
         step.reply(ticket, response.map_or_else(Reply::Rejected, Reply::Transaction));
@@ -329,7 +338,7 @@ impl TransactionCoordinator {
             return Err(ErrorCode::InvalidTransactionTimeout);
         }
         let known = self.ids.get(id);
-        let mut transaction = known.cloned().unwrap_or_else(|| Transaction::new(spare_id, timeout_ms, now_ms));
+        let mut transaction = known.map_or_else(|| Transaction::new(spare_id, timeout_ms, now_ms), Cow::into_owned);
         if transaction.state.is_prepared() {
             return Err(ErrorCode::ConcurrentTransactions);
         }
@@ -369,7 +378,7 @@ impl TransactionCoordinator {
         if transaction.state == State::Ongoing && transaction.contains_all(&partitions) {
             return Ok(uniform_reply(partitions, ErrorCode::None));
         }
-        let mut transaction = transaction.clone();
+        let mut transaction = transaction.into_owned();
         transaction.add(&partitions, bumps_epoch, now_ms);
         if transaction.size_bytes(id) > max_record_bytes as u64 {
             return Err(ErrorCode::UnknownServerError);
@@ -390,7 +399,7 @@ impl TransactionCoordinator {
 
     /// Returns the transaction of `id`, provided that `producer` is its current producer and no commit or abort is in
     /// progress.
-    fn find_current(&self, id: &str, producer: Producer) -> Result<&Transaction, ErrorCode> {
+    fn find_current(&self, id: &str, producer: Producer) -> Result<Cow<'_, Transaction>, ErrorCode> {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != producer.id {
             return Err(ErrorCode::InvalidProducerIdMapping);
@@ -469,7 +478,7 @@ impl TransactionCoordinator {
 
     /// Records the client's commit or abort decision. Returns the producer id and epoch for its next transaction.
     fn prepare(&mut self, id: &str, end: &EndTxnArgs, bumps_epoch: bool, now_ms: i64, step: &mut Step) -> Producer {
-        let mut transaction = self.ids.get(id).expect("the caller checked that the transactional id exists").clone();
+        let mut transaction = self.existing(id);
         transaction.prepare(end.committed, bumps_epoch, end.spare_id, now_ms);
         let next = match transaction.next_id {
             -1 => transaction.producer,
@@ -480,7 +489,7 @@ impl TransactionCoordinator {
     }
 
     fn abort_and_fence(&mut self, id: &str, now_ms: i64, step: &mut Step) {
-        let mut transaction = self.ids.get(id).expect("the caller checked that the transactional id exists").clone();
+        let mut transaction = self.existing(id);
         transaction.fence(now_ms);
         self.put_prepared(id, transaction, now_ms, step);
     }
@@ -501,7 +510,7 @@ impl TransactionCoordinator {
     /// producer, outcome and partitions must match exactly.
     pub(crate) fn needs_markers(&self, wanted: &Markers) -> bool {
         let id = &wanted.transactional_id;
-        self.ids.get(id).is_some_and(|found| found.state.is_prepared() && markers(id, found) == *wanted)
+        self.ids.get(id).is_some_and(|found| found.state.is_prepared() && markers(id, &found) == *wanted)
     }
 
     /// Completes a transaction after its commit or abort markers have become durable in all its partitions. Does
@@ -510,7 +519,7 @@ impl TransactionCoordinator {
         self.update_clock_offset(context);
         let mut step = Step::default();
         if self.needs_markers(written) {
-            let mut transaction = self.ids[&written.transactional_id].clone();
+            let mut transaction = self.existing(&written.transactional_id);
             transaction.complete(context.wall_clock_ms);
             self.put(&written.transactional_id, transaction, &mut step);
         }
@@ -519,29 +528,29 @@ impl TransactionCoordinator {
 
     fn put(&mut self, id: &str, transaction: Transaction, step: &mut Step) {
         step.records.push(transaction.record(id));
-        self.remove(id);
-        self.insert(id, transaction);
+        self.replace(id, Some(transaction));
     }
 
-    fn insert(&mut self, id: &str, transaction: Transaction) {
-        self.bytes += memory_of(id, &transaction);
-        self.deadlines.extend(transaction.deadline().map(|deadline| (deadline, id.to_owned())));
-        self.ids.insert(id.to_owned(), transaction);
+    fn existing(&self, id: &str) -> Transaction {
+        self.ids.get(id).expect("the caller checked that the transactional id exists").into_owned()
     }
 
-    fn remove(&mut self, id: &str) {
-        let Some(transaction) = self.ids.remove(id) else { return };
-        self.bytes -= memory_of(id, &transaction);
-        if let Some(deadline) = transaction.deadline() {
+    /// Sets the state of `id` in memory, or removes the id if `new` is `None`.
+    fn replace(&mut self, id: &str, new: Option<Transaction>) {
+        let deadline = new.as_ref().and_then(Transaction::deadline);
+        if let Some(deadline) = self.ids.replace(id, new).and_then(|old| old.deadline()) {
             self.deadlines.remove(&(deadline, id.to_owned()));
         }
+        self.deadlines.extend(deadline.map(|deadline| (deadline, id.to_owned())));
     }
 
+    /// Returns one page of a listing. A page covers a limited number of ids, so that other requests do not wait long.
     fn list(
         &self,
         states: &BTreeSet<State>,
         producer_ids: &BTreeSet<i64>,
         older_than_ms: i64,
+        after: Option<&str>,
         now_ms: i64,
     ) -> TransactionReply {
         let matches_filters = |transaction: &Transaction| {
@@ -549,9 +558,21 @@ impl TransactionCoordinator {
                 && (producer_ids.is_empty() || producer_ids.contains(&transaction.producer.id))
                 && (older_than_ms < 0 || now_ms.saturating_sub(transaction.started_ms) > older_than_ms)
         };
-        let passing = self.ids.iter().filter(|(_, transaction)| matches_filters(transaction));
-        let listed = passing.map(|(id, transaction)| (id.clone(), transaction.producer, transaction.state));
-        TransactionReply::Listed(listed.collect())
+        let ids: Box<dyn Iterator<Item = _>> = match states.is_empty() || states.iter().any(|state| state.is_idle()) {
+            true => Box::new(self.ids.iter_after(after)),
+            false => Box::new(self.ids.in_progress_after(after)),
+        };
+        let (mut transactions, mut bytes) = (Vec::new(), 0);
+        for (count, (id, transaction)) in (1..).zip(ids) {
+            if matches_filters(&transaction) {
+                transactions.push((id.to_string(), transaction.producer, transaction.state));
+            }
+            bytes += id.len();
+            if count >= SNAPSHOT_STEP_ITEMS || bytes >= SNAPSHOT_STEP_BYTES {
+                return TransactionReply::Listed { transactions, resume_after: Some(id.into_owned()) };
+            }
+        }
+        TransactionReply::Listed { transactions, resume_after: None }
     }
 
     /// Runs the coordinator's timed work:
@@ -567,8 +588,8 @@ impl TransactionCoordinator {
         }
         let now_ms = context.wall_clock_ms;
         for id in std::mem::take(&mut self.resumed) {
-            let found = self.ids.get(&id).filter(|transaction| transaction.state.is_prepared()).cloned();
-            match found {
+            let found = self.ids.get(&id).filter(|transaction| transaction.state.is_prepared());
+            match found.map(Cow::into_owned) {
                 Some(transaction) if !transaction.partitions.is_empty() => {
                     step.markers.push(markers(&id, &transaction))
                 }
@@ -583,10 +604,8 @@ impl TransactionCoordinator {
             self.abort_and_fence(&id, now_ms, &mut step);
         }
         if context.now_ms >= self.next_expiry_ms {
-            self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
-            if !context.clock_is_suspect {
-                self.expire(now_ms, &mut step);
-            }
+            let has_more = !context.clock_is_suspect && self.continue_expiry(now_ms, &mut step);
+            self.next_expiry_ms = context.now_ms + if has_more { 1 } else { EXPIRY_INTERVAL_MS };
         }
         if self.snapshots.is_due(context.now_ms) {
             self.continue_snapshot(context.now_ms, &mut step);
@@ -608,37 +627,41 @@ impl TransactionCoordinator {
     /// A snapshot appends the current state of every transactional id to the log, so that older records can be deleted.
     fn continue_snapshot(&mut self, now_ms: u64, step: &mut Step) {
         if !self.snapshots.is_running() {
-            let state_bytes = self.ids.iter().map(|(id, transaction)| transaction.size_bytes(id)).sum();
-            if !self.snapshots.begin(state_bytes) {
+            if !self.snapshots.begin(self.ids.record_bytes()) {
                 return;
             }
             self.written = None;
         }
         let mut chunk = self.snapshots.next_chunk();
-        let from = self.written.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut left = self.ids.range::<String, _>((from, Bound::Unbounded)).peekable();
-        let mut written = None;
+        let after = self.written.clone();
+        let mut left = self.ids.iter_after(after.as_deref()).peekable();
         while let Some((id, transaction)) = left.next_if(|_| !chunk.is_full()) {
             chunk.count_visit();
-            chunk.push(step, transaction.record(id));
-            written = Some(id.clone());
+            chunk.push(step, transaction.record(&id));
+            self.written = Some(id.into_owned());
         }
         let progress = if left.peek().is_some() { SnapshotProgress::More } else { SnapshotProgress::Complete };
-        self.written = written.or(self.written.take());
         self.snapshots.finish_chunk(now_ms, progress, step);
     }
 
-    fn expire(&mut self, now_ms: i64, step: &mut Step) {
-        let is_expired = |transaction: &Transaction| {
+    /// Removes the expired ids among the next few. Returns true if the scan has more ids to check.
+    fn continue_expiry(&mut self, now_ms: i64, step: &mut Step) -> bool {
+        let (mut chunk, mut expired) = (self.snapshots.next_chunk(), Vec::new());
+        let after = self.expiry_cursor.take();
+        for (id, transaction) in self.ids.iter_after(after.as_deref()) {
+            chunk.count_visit();
             let idle_ms = now_ms.saturating_sub(transaction.updated_ms);
-            transaction.state.is_idle() && idle_ms >= self.config.id_expiration_ms
-        };
-        let expired: Vec<_> =
-            self.ids.iter().filter(|(_, transaction)| is_expired(transaction)).map(|(id, _)| id.clone()).collect();
-        for id in expired {
-            self.remove(&id);
-            step.records.push(tombstone(&id));
+            if transaction.state.is_idle() && idle_ms >= self.config.id_expiration_ms {
+                chunk.push(step, tombstone(&id));
+                expired.push(id.to_string());
+            }
+            if chunk.is_full() {
+                self.expiry_cursor = Some(id.into_owned());
+                break;
+            }
         }
+        expired.iter().for_each(|id| self.replace(id, None));
+        self.expiry_cursor.is_some()
     }
 
     /// Returns the monotonic time in milliseconds at which [`TransactionCoordinator::tick`] should next be called, or
@@ -654,10 +677,6 @@ impl TransactionCoordinator {
         let expiry = (!self.ids.is_empty()).then_some(self.next_expiry_ms);
         timeout.into_iter().chain(expiry).chain(self.snapshots.next_deadline()).min()
     }
-}
-
-fn memory_of(id: &str, transaction: &Transaction) -> usize {
-    TRANSACTIONAL_ID_BYTES + 2 * transaction.size_bytes(id) as usize
 }
 
 /// The parameters for adding partitions to a transaction.

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::coordinator::{Record, Topics};
 
@@ -149,11 +151,17 @@ impl World {
     }
 
     fn state(&self) -> State {
-        self.machine.ids[ID].state
+        self.machine.existing(ID).state
+    }
+
+    fn ids(&self) -> BTreeMap<String, Transaction> {
+        self.machine.ids.iter_after(None).map(|(id, state)| (id.into_owned(), state.into_owned())).collect()
     }
 
     fn set_epoch(&mut self, epoch: i16) {
-        self.machine.ids.get_mut(ID).expect("the transactional id exists").producer.epoch = epoch;
+        let mut transaction = self.machine.existing(ID);
+        transaction.producer.epoch = epoch;
+        self.machine.replace(ID, Some(transaction));
     }
 }
 
@@ -432,9 +440,9 @@ fn prepared_transaction_completes_after_restart() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.add(producer, true, false, 0).expect("the current producer is accepted");
-    let before = world.machine.ids.clone();
+    let before = world.ids();
     world.restart();
-    assert_eq!(world.machine.ids, before);
+    assert_eq!(world.ids(), before);
     assert_eq!(world.machine.deadlines.len(), 1, "the timeout survives a restart");
     let next = world.end(producer, true, true).expect("the open transaction can end");
     let sent = world.markers.clone();
@@ -498,13 +506,36 @@ fn idle_transactional_ids_expire() {
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.now_ms += 604_800_000 - 3_600_000;
     world.tick();
-    assert_eq!(world.machine.ids.len(), 1);
+    assert_eq!(world.ids().len(), 1);
     world.now_ms = world.machine.next_deadline().expect("the expiration scan is scheduled");
     world.tick();
     assert!(world.machine.ids.is_empty());
     assert_eq!(world.end(producer, true, false), Err(ErrorCode::InvalidProducerIdMapping));
     world.restart();
     assert!(world.machine.ids.is_empty());
+}
+
+#[test]
+fn expiry_takes_small_steps_and_keeps_younger_ids() {
+    let mut world = World::new();
+    for parity in 0..2 {
+        for number in (parity..12_000).step_by(2) {
+            let (transactional_id, timeout_ms) = (format!("sink-{number}"), 60_000);
+            let init =
+                TransactionRequest::InitProducerId { transactional_id, timeout_ms, expected: None, spare_id: number };
+            world.producer(init).expect("the id is new");
+        }
+        world.now_ms += 604_800_000 / 2;
+    }
+    while world.machine.next_deadline() < Some(world.now_ms + 1_000) {
+        let before = world.log.len();
+        world.now_ms += 1;
+        world.tick();
+        assert!(world.log.len() - before < 3_000, "one step writes a limited number of records");
+    }
+    world.restart();
+    assert_eq!(world.ids().len(), 6_000);
+    assert!(world.ids().values().all(|transaction| transaction.producer.id % 2 == 1));
 }
 
 #[test]
@@ -530,12 +561,12 @@ fn snapshot_advances_log_start() {
         world.tick();
     }
     assert!(world.log.len() as i64 - world.start < 300, "snapshots keep the log short");
-    let before = world.machine.ids.clone();
+    let before = world.ids();
     world.restart();
     let kept = |ids: &BTreeMap<String, Transaction>| -> Vec<_> {
         ids.iter().map(|(id, known)| (id.clone(), known.producer, known.state)).collect()
     };
-    assert_eq!(kept(&world.machine.ids), kept(&before));
+    assert_eq!(kept(&world.ids()), kept(&before));
     assert_eq!(world.init(None).map(|next| next.1), Ok(last.1 + 1));
 }
 
@@ -544,7 +575,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.add(producer, true, false, 0).expect("the current producer is accepted");
-    let before = world.machine.ids.clone();
+    let before = world.ids();
     let deadline = world.machine.next_deadline();
     world.has_space = false;
     assert_eq!(world.init(None), Err(ErrorCode::CoordinatorNotAvailable));
@@ -554,7 +585,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
     world.now_ms += 100_000;
     world.tick();
     assert!(world.markers.is_empty());
-    assert_eq!((&world.machine.ids, world.machine.deadlines.len()), (&before, 1));
+    assert_eq!((&world.ids(), world.machine.deadlines.len()), (&before, 1));
     assert_eq!(world.machine.next_deadline(), deadline);
     world.has_space = true;
     world.tick();
@@ -572,9 +603,9 @@ fn oversized_transaction_is_rejected() {
         bumps_epoch: true,
         verify_only: false,
     };
-    let before = world.machine.ids.clone();
+    let before = world.ids();
     assert_eq!(world.call(request(5_000)), Err(ErrorCode::UnknownServerError));
-    assert_eq!(world.machine.ids, before);
+    assert_eq!(world.ids(), before);
     assert!(world.call(request(3_000)).is_ok());
 }
 
@@ -605,7 +636,6 @@ fn new_ids_are_rejected_when_memory_is_exhausted() {
     world.end(producer, true, true).expect("EndTxn needs no memory");
     world.memory_left = usize::MAX;
     world.producer(other_init).expect("the request fits in the memory budget");
-    assert!(world.machine.memory_bytes() > 2 * one - 200);
 }
 
 #[test]

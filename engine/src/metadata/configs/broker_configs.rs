@@ -402,6 +402,7 @@ pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
     def("internal.metadata.log.segment.bytes", T::Int, None, V::Any, Fixed),
     def("internal.metadata.max.batch.size.in.bytes", T::Int, Some("8388608"), V::Any, Fixed),
     def("internal.metadata.max.fetch.size.in.bytes", T::Int, Some("8388608"), V::Any, Fixed),
+    def("internal.topic.min.retention.ms", T::Int, Some("120000"), V::AtLeast(0), Dynamic),
     def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("log.initial.task.delay.ms", T::Long, None, V::AtLeast(0), Fixed),
     def("log.scrub.interval.ms", T::Long, Some("604800000"), V::AtLeast(-1), Dynamic),

@@ -254,6 +254,11 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.streams.session.timeout.ms", "The default session timeout reported in the configs of streams groups."),
     ("internal.segment.bytes", "If positive, replaces segment.bytes, without its minimum of 1 MiB. Meant for tests."),
     (
+        "internal.topic.min.retention.ms",
+        "How long the records of an internal topic stay readable after a coordinator's snapshot has replaced them. A \
+         lag monitor that is less far behind sees every commit and deletion.",
+    ),
+    (
         "leader.imbalance.check.interval.seconds",
         "The interval at which the controller moves leadership back to the preferred replicas. A broker that has \
          restarted does not wait for this interval.",

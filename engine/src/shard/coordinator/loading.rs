@@ -1,4 +1,4 @@
-//! Loads a coordinator by replaying its partition's log into a new state machine.
+//! Loads a coordinator by replaying its partition's log, from the latest snapshot on, into a new state machine.
 //!
 //! Invariant: if several loads of one partition overlap, only the most recently started one may install its state
 //! machine. This module does not interpret the records.
@@ -7,7 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{CoordinatorSlot, Coordinators, Input, SlotState, class_of, config_of};
+use super::{CoordinatorSlot, Coordinators, Input, SlotState, class_of, config_of, snapshot_mark};
 use crate::coordinator::{CoordinatorKind, Producer, StateMachine};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
@@ -38,7 +38,7 @@ impl Coordinators {
             "{}: pending requests must be rejected before a coordinator loads",
             self.context.partition_name(id)
         );
-        slot.state = SlotState::Loading(load);
+        (slot.state, slot.unmarked_snapshot) = (SlotState::Loading(load), None);
         slot.reservation.force_resize(0);
         let previous = self.slots.borrow_mut().insert(id, slot);
         assert!(
@@ -50,10 +50,26 @@ impl Coordinators {
         self.context.io.spawn(Class::Foreground, async move {
             let values = this.context.image.borrow().clone();
             let config = config_of(&values.broker_values(&this.context.settings), this.snapshot_after_bytes);
-            if let Some(machine) = this.replay_log(id, load, || StateMachine::new(kind, &config)).await {
+            let snapshot = this.find_snapshot(id, load).await;
+            let from = snapshot.unwrap_or(0);
+            if let Some(machine) = this.replay_log(id, load, from, || StateMachine::new(kind, &config)).await {
                 this.install_machine(id, (load, kind), machine);
+                snapshot.into_iter().for_each(|offset| this.trim_coordinator_log(id, offset));
             }
         });
+    }
+
+    /// Returns the first offset of the latest marked snapshot, unless the log starts there anyway. Waits until the
+    /// whole log is committed.
+    async fn find_snapshot(&self, id: PartitionId, load: u64) -> Option<i64> {
+        let log = self.context.partitions.borrow().get(&id)?.log.clone();
+        let end = log.borrow().log_end_offset();
+        while log.borrow().committed_end() < end {
+            self.is_current_load(id, load).then_some(())?;
+            self.context.io.sleep(LOAD_POLL_INTERVAL).await;
+        }
+        let start = log.borrow().log_start_offset();
+        snapshot_mark::find_latest(&self.context, &self.fetcher, &log, start..end).await.filter(|found| *found > start)
     }
 
     /// Discards a coordinator's in-memory state and reloads it from the log. Called when the coordinator's records
@@ -98,12 +114,18 @@ impl Coordinators {
         self.push(Input::TopicsChanged(id, None));
     }
 
-    /// Rebuilds a coordinator's state by replaying its partition's whole log, a limited amount at a time. Returns
-    /// `None` if the coordinator was unloaded meanwhile, or a newer attempt to load it has started.
-    async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> StateMachine) -> Option<StateMachine> {
+    /// Rebuilds a coordinator's state by replaying its partition's log from `offset`, a limited amount at a time.
+    /// Returns `None` if the coordinator was unloaded meanwhile, or a newer attempt to load it has started.
+    async fn replay_log(
+        &self,
+        id: PartitionId,
+        load: u64,
+        offset: i64,
+        empty: impl Fn() -> StateMachine,
+    ) -> Option<StateMachine> {
         let partition = self.context.partition_name(id);
         let mut replay =
-            Replay { partition, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset: 0 };
+            Replay { partition, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset };
         let (began, mut tries) = (self.context.io.now(), 0);
         loop {
             if !self.is_current_load(id, load) {
@@ -133,6 +155,8 @@ impl Coordinators {
                 Ok(ReadOutcome::Batches(chunks)) if !chunks.is_empty() => {
                     tries = 0;
                     chunks.iter().for_each(|chunk| replay.replay_chunk(chunk));
+                    let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+                    self.context.io.stats().housekeeping.coordinator_loaded_bytes.add(bytes);
                 }
                 Ok(ReadOutcome::Batches(_) | ReadOutcome::TooLarge) => self.context.io.sleep(LOAD_POLL_INTERVAL).await,
                 // After a full cluster restart, the replicas that could repair the range may not be up yet. State

@@ -134,7 +134,7 @@ impl Fetcher {
     }
 
     async fn read_replica(&self, from: &ReadFrom, read_committed: bool, left: usize, at_least_one: bool) -> ReadPart {
-        let (frame, log, committed_end, epoch) = {
+        let (frame, log, committed_end, epoch, is_internal) = {
             let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&from.id) else {
                 return ReadPart::rejected(ErrorCode::NotLeaderOrFollower);
@@ -144,6 +144,7 @@ impl Fetcher {
                 partition.log.clone(),
                 partition.committed_end(),
                 partition.epoch_if_readable(),
+                partition.is_internal(),
             )
         };
         if frame.error != ErrorCode::None || frame.diverging_epoch.is_some() {
@@ -152,7 +153,11 @@ impl Fetcher {
         let visible = if read_committed { frame.last_stable_offset } else { frame.high_watermark };
         let bound = visible.min(committed_end);
         let max_bytes = left.min(from.max_bytes);
+        let requested = from.offset;
         loop {
+            // The deleted records of an internal topic are a gap; see `Partition::visible_start`.
+            let offset = if is_internal { requested.max(log.borrow().log_start_offset()) } else { requested };
+            let from = &ReadFrom { offset, ..*from };
             if planted!(RemoteReadSkips) && log.borrow().is_remote(from.offset) {
                 let start = log.borrow().log_start_offset();
                 if let Ok(ReadOutcome::Batches(records)) =
@@ -167,10 +172,11 @@ impl Fetcher {
             }
             let removed_below = log.borrow().tombstones_removed_below();
             let gap_end = log.borrow().end_of_gap_if_empty(from.offset..bound);
+            let gap_end = gap_end.or(Some(offset.min(bound)).filter(|end| *end > requested));
             let found = self.read_log_at_low_priority(&log, from.offset, bound, max_bytes, at_least_one).await;
             match self.check_read_still_valid(&log, epoch, from.offset) {
-                // The segment was evicted during the read.
-                Some(ErrorCode::OffsetOutOfRange) if log.borrow().is_remote(from.offset) => continue,
+                // The records were evicted, or replaced by a coordinator's snapshot, during the read.
+                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().is_remote(from.offset) => continue,
                 Some(error) => return ReadPart::rejected(error),
                 None => {}
             }
@@ -193,8 +199,8 @@ impl Fetcher {
                 false => ReadPart { records, ..frame.clone() },
             };
             match self.check_read_still_valid(&log, epoch, from.offset) {
-                // The segment was evicted during the read.
-                Some(ErrorCode::OffsetOutOfRange) if log.borrow().is_remote(from.offset) => continue,
+                // The records were evicted, or replaced by a coordinator's snapshot, during the read.
+                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().is_remote(from.offset) => continue,
                 Some(error) => return ReadPart::rejected(error),
                 None => {}
             }

@@ -6,6 +6,7 @@
 
 pub(crate) mod acls;
 mod alter;
+pub mod balancer;
 pub mod brokers;
 pub mod describe;
 mod dynamic_configs;

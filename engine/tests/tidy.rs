@@ -253,10 +253,10 @@ fn server_modules_have_no_cycles() {
 }
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the metrics, logging and supervisor
-/// threads, and the `corelog cluster` client, which runs outside the broker.
+/// threads, and the admin client, which runs outside the broker.
 const MAY_BYPASS_IO: [&str; 7] = [
     "server/src/remote_store.rs",
-    "server/src/admin/mod.rs",
+    "server/src/admin/connection.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
     "server/src/logging.rs",

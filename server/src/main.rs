@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser};
+use clap::Parser;
 use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, SharedState};
-use corelog::cli::{self, Cli, Command};
+use corelog::cli::{self, Cli, Command, with_period};
 use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
@@ -43,32 +43,11 @@ fn main() -> ExitCode {
     let flags = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
-        Some(Command::Doctor(args)) => return exit_code(cli::host::doctor(*args)),
-        Some(Command::Tune(args)) => return exit_code(cli::host::tune(*args).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Log(command)) => return exit_code(cli::log::run(command)),
-        Some(Command::Cluster(command)) => return exit_code(cli::cluster::cluster(command)),
-        Some(Command::Remote(command)) => return exit_code(cli::remote::run(command)),
-        Some(Command::Cert(args)) => return exit_code(cli::cert::generate(&args).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Metadata(command)) => {
-            return exit_code(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS));
-        }
-        Some(Command::Completions { shell }) => {
-            return exit_code(cli::generate::completions(Cli::command(), shell).map(|()| ExitCode::SUCCESS));
-        }
-        Some(Command::Man { dir }) => {
-            return exit_code(cli::generate::man_pages(Cli::command(), &dir).map(|()| ExitCode::SUCCESS));
-        }
+        Some(command) => return cli::run(command),
     };
     let outcome = flags.with_environment(std::env::vars_os()).and_then(serve);
     logging::finish(outcome.as_ref().err().map(|reason| with_period(reason)).as_deref());
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn exit_code(result: Result<ExitCode, String>) -> ExitCode {
-    result.unwrap_or_else(|reason| {
-        eprintln!("corelog: {}", with_period(&reason));
-        ExitCode::FAILURE
-    })
 }
 
 /// Runs the node, or only checks its configuration.
@@ -289,8 +268,3 @@ fn exit_process(outcome: Result<(), run::FatalError>) {
 
 /// Ensures that a fatal error is reported only once.
 static ERROR_REPORTED: Once = Once::new();
-
-fn with_period(text: &str) -> String {
-    let text = text.trim();
-    if text.ends_with(['.', '?']) { text.to_owned() } else { format!("{text}.") }
-}

@@ -5,17 +5,19 @@
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use engine::io::Io;
 use engine::node::claim_metadata;
 use engine::quorum::unsafe_recovery::{self, Survivor};
 use engine::version::Version;
+use serde_json::json;
 
-use super::connect::ConnectArgs;
+use super::args::ClientArgs;
+use super::outcome::{Outcome, SUCCESS};
 use super::status;
-use crate::admin::{Admin, Quorum, QuorumNode, Versions};
+use crate::admin::quorum::{Quorum, QuorumNode};
+use crate::admin::{AdminClient, Target, Versions};
 use crate::cli::log::run_with_io;
 
 /// The subcommands of `corelog cluster`.
@@ -26,33 +28,30 @@ pub enum ClusterCommand {
     Status {
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
-        /// Print the cluster status as one JSON object
-        #[arg(long)]
-        json: bool,
+        client: ClientArgs,
     },
     /// Finish a rolling upgrade: enable the formats of the new release by raising the feature level corelog.version.
     /// Afterwards, no node can be rolled back to a release without that level
     Upgrade {
-        /// How to connect to the cluster.
-        #[command(flatten)]
-        bootstrap: ConnectArgs,
         /// The new level [default: the highest that this release supports]
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(i16).range(1..))]
         to: Option<i16>,
         /// Check that every node supports the level, but change nothing
         #[arg(long)]
         dry_run: bool,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        client: ClientArgs,
     },
     /// Add a running node to the controller quorum as a voter
     AddController {
-        /// The node to add.
-        #[command(flatten)]
-        node: RunningNode,
         /// Inter-node address (--cluster-advertise) of the node to add as a voter. Required if that node is not a
         /// broker
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
+        /// The node to add.
+        #[command(flatten)]
+        node: RunningNode,
     },
     /// Remove a voter from the controller quorum
     RemoveController(RunningNode),
@@ -87,7 +86,7 @@ pub struct RunningNode {
     /// The node's id
     id: i32,
     #[command(flatten)]
-    bootstrap: ConnectArgs,
+    client: ClientArgs,
 }
 
 /// Arguments that identify a stopped node.
@@ -102,10 +101,10 @@ pub struct StoppedNode {
 ///
 /// # Errors
 /// A message for the operator that explains the failure.
-pub fn cluster(command: ClusterCommand) -> Result<ExitCode, String> {
+pub(super) fn cluster(command: ClusterCommand) -> Outcome {
     let result = match command {
-        ClusterCommand::Status { bootstrap, json } => return status::show(&bootstrap, json),
-        ClusterCommand::Upgrade { bootstrap, to, dry_run } => upgrade(&bootstrap, to, dry_run),
+        ClusterCommand::Status { client } => return status::show(&client),
+        ClusterCommand::Upgrade { client, to, dry_run } => upgrade(&client, to, dry_run),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),
         ClusterCommand::ReplaceDisk(node) => replace_disk(&node),
@@ -129,7 +128,8 @@ pub fn cluster(command: ClusterCommand) -> Result<ExitCode, String> {
             Ok(())
         }),
     };
-    result.map(|()| ExitCode::SUCCESS)
+    result?;
+    SUCCESS
 }
 
 /// Runs a `corelog metadata` subcommand and prints its result.
@@ -140,24 +140,24 @@ pub fn metadata(MetadataCommand::ForceStandalone { node, confirm }: MetadataComm
     run_with_io(async move |io| force_standalone(&io, &node, confirm).await)
 }
 
-fn upgrade(bootstrap: &ConnectArgs, to: Option<i16>, dry_run: bool) -> Result<(), String> {
-    let mut admin = bootstrap.connect()?;
-    let Versions { finalized, max } = admin.versions()?.ok_or(
+fn upgrade(client: &ClientArgs, to: Option<i16>, dry_run: bool) -> Result<(), String> {
+    let admin = client.connect()?;
+    let Versions { finalized, max } = admin.versions(Target::Any)?.ok_or(
         "The broker does not know the feature corelog.version; restart every node with the new release of Corelog first",
     )?;
     // This binary may be newer than the broker. The controller then names the nodes that are too old.
     let level = to.unwrap_or(max.max(Version::LATEST.level()));
     admin.finalize_version(level, dry_run)?;
-    match () {
-        () if level == finalized => println!("The cluster is already at corelog.version {level}."),
-        () if dry_run => println!("The cluster can be upgraded from corelog.version {finalized} to {level}."),
-        () => println!("Upgraded the cluster from corelog.version {finalized} to {level}."),
-    }
+    client.print(&json!({ "from": finalized, "to": level, "dry_run": dry_run }), |_| match () {
+        () if level == finalized => format!("The cluster is already at corelog.version {level}."),
+        () if dry_run => format!("The cluster can be upgraded from corelog.version {finalized} to {level}."),
+        () => format!("Upgraded the cluster from corelog.version {finalized} to {level}."),
+    });
     Ok(())
 }
 
 fn add_controller(node: &RunningNode, address: Option<&str>) -> Result<(), String> {
-    let (mut admin, id) = (node.bootstrap.connect()?, node.id);
+    let (admin, id) = (node.client.connect()?, node.id);
     let quorum = admin.quorum()?;
     if quorum.voter(id).is_some() {
         return Err(format!(
@@ -170,14 +170,14 @@ fn add_controller(node: &RunningNode, address: Option<&str>) -> Result<(), Strin
         ""
     };
     admin.add_voter(running_observer(&quorum, id)?, address).map_err(|reason| format!("{reason}{hint}"))?;
-    print_voters(&mut admin)
+    print_voters(&node.client, &admin)
 }
 
 fn remove_controller(node: &RunningNode) -> Result<(), String> {
-    let mut admin = node.bootstrap.connect()?;
+    let admin = node.client.connect()?;
     let quorum = admin.quorum()?;
     admin.remove_voter(removable_voter(&quorum, node.id)?)?;
-    print_voters(&mut admin)
+    print_voters(&node.client, &admin)
 }
 
 /// Makes a controller a voter in the metadata quorum again after its disk was replaced.
@@ -185,7 +185,7 @@ fn remove_controller(node: &RunningNode) -> Result<(), String> {
 /// A voter's identity is tied to its disk, so this removes the old voter and adds a new one. The removal comes first,
 /// because the old voter will never respond again and would make a majority harder to reach.
 fn replace_disk(node: &RunningNode) -> Result<(), String> {
-    let (mut admin, id) = (node.bootstrap.connect()?, node.id);
+    let (admin, id) = (node.client.connect()?, node.id);
     let quorum = admin.quorum()?;
     let old = removable_voter(&quorum, id)?;
     if old.is_responsive {
@@ -200,7 +200,7 @@ fn replace_disk(node: &RunningNode) -> Result<(), String> {
         format!("{reason} The old disk's vote has been removed; run `corelog cluster add-controller {id}` to finish")
     };
     admin.add_voter(new, old.address.as_deref()).map_err(half_done)?;
-    print_voters(&mut admin)
+    print_voters(&node.client, &admin)
 }
 
 fn running_observer(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
@@ -223,9 +223,9 @@ fn removable_voter(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     }
 }
 
-fn print_voters(admin: &mut Admin) -> Result<(), String> {
+fn print_voters(client: &ClientArgs, admin: &AdminClient) -> Result<(), String> {
     let voters: Vec<i32> = admin.quorum()?.nodes.iter().filter(|node| node.is_voter).map(|node| node.id).collect();
-    println!("The voters are {voters:?}.");
+    client.print(&json!({ "voters": voters }), |_| format!("The voters are {voters:?}."));
     Ok(())
 }
 

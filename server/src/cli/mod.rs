@@ -1,22 +1,29 @@
 //! The command line and its subcommands. The flags of `serve` are in [`crate::config`].
 
+pub mod args;
 pub mod cert;
 pub mod cluster;
-pub mod connect;
+mod contexts;
 pub mod generate;
 pub mod host;
 pub mod log;
+mod outcome;
+mod output;
 pub mod remote;
 mod status;
+mod values;
 
 use std::path::PathBuf;
+use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use self::cert::CertArgs;
 use self::cluster::{ClusterCommand, MetadataCommand};
 use self::host::{DoctorArgs, TuneArgs};
 use self::log::LogCommand;
+pub use self::outcome::with_period;
+use self::outcome::{Outcome, SUCCESS};
 use self::remote::RemoteCommand;
 use crate::config::Serve;
 
@@ -97,4 +104,28 @@ pub enum Command {
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
+}
+
+/// Runs a subcommand, prints its error if it fails, and returns the exit status.
+///
+/// # Panics
+/// For [`Command::Serve`], which the binary runs itself.
+pub fn run(command: Command) -> ExitCode {
+    dispatch(command).unwrap_or_else(|failure| failure.report())
+}
+
+fn dispatch(command: Command) -> Outcome {
+    let done = |result: Result<(), String>| result.map_or_else(|reason| Err(reason.into()), |()| SUCCESS);
+    match command {
+        Command::Serve(_) => unreachable!("the binary runs the broker"),
+        Command::Doctor(args) => Ok(host::doctor(*args)?),
+        Command::Tune(args) => done(host::tune(*args)),
+        Command::Log(command) => Ok(log::run(command)?),
+        Command::Cluster(command) => cluster::cluster(command),
+        Command::Remote(command) => remote::run(command),
+        Command::Metadata(command) => done(cluster::metadata(command)),
+        Command::Cert(args) => done(cert::generate(&args)),
+        Command::Completions { shell } => done(generate::completions(Cli::command(), shell)),
+        Command::Man { dir } => done(generate::man_pages(Cli::command(), &dir)),
+    }
 }

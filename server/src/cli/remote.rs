@@ -2,20 +2,20 @@
 
 mod restore;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, Write};
-use std::process::ExitCode;
+use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use engine::node::remote_admin::{
     AdoptionEffect, AdoptionPlan, BrokerStatus, ManifestChoice, RemoteRequest, TierStatus, Verified,
 };
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::HumanBytes;
 use serde::Serialize;
+use serde_json::json;
 
-use super::connect::ConnectArgs;
-use super::status::{UNHEALTHY, columns};
-use crate::admin::Admin;
+use super::args::{ClientArgs, ask};
+use super::outcome::{Outcome, health};
+use super::output::{note, progress, table};
+use crate::admin::{AdminClient, Target, in_parallel};
 
 /// The subcommands of `corelog remote`.
 #[derive(Debug, Subcommand)]
@@ -25,10 +25,7 @@ pub enum RemoteCommand {
     Status {
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
-        /// Print every partition, as one JSON object
-        #[arg(long)]
-        json: bool,
+        client: ClientArgs,
     },
     /// Check that every object exists and passes its checksum. This reads all remote records. Exits with status 3 if an
     /// object is missing or corrupt
@@ -37,13 +34,13 @@ pub enum RemoteCommand {
         topic: Option<String>,
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
+        client: ClientArgs,
     },
     /// Write the cluster's owner marker to the store again, after it was deleted. Check the bucket or the mount first
     Claim {
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
+        client: ClientArgs,
     },
     /// Continue frozen partitions with the newest manifest in the store. Shows the records that would be lost, and asks
     Adopt {
@@ -67,7 +64,7 @@ pub enum RemoteCommand {
         yes: bool,
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
+        client: ClientArgs,
     },
     /// Restore the topics, group offsets, configs, quotas and ACLs of a lost cluster into a new cluster that has the same
     /// --remote-store. The old cluster can no longer use the store afterwards
@@ -77,7 +74,7 @@ pub enum RemoteCommand {
         confirm: Option<String>,
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: ConnectArgs,
+        client: ClientArgs,
     },
 }
 
@@ -85,34 +82,23 @@ pub enum RemoteCommand {
 ///
 /// # Errors
 /// A message for the operator that explains the failure.
-pub fn run(command: RemoteCommand) -> Result<ExitCode, String> {
-    let is_healthy = match command {
-        RemoteCommand::Status { bootstrap, json } => Survey::collect(&bootstrap)?.print(json),
-        RemoteCommand::Verify { topic, bootstrap } => Survey::collect(&bootstrap)?.verify(topic.as_deref())?,
-        RemoteCommand::Claim { bootstrap } => {
-            bootstrap.connect()?.remote::<()>(&RemoteRequest::Claim)?;
-            println!("The remote store has this cluster's owner marker.");
+pub(super) fn run(command: RemoteCommand) -> Outcome {
+    health(match command {
+        RemoteCommand::Status { client } => Survey::collect(&client)?.print(),
+        RemoteCommand::Verify { topic, client } => Survey::collect(&client)?.verify(topic.as_deref())?,
+        RemoteCommand::Claim { client } => {
+            client.connect()?.remote::<()>(Target::Any, &RemoteRequest::Claim)?;
+            client
+                .print(&json!({ "claimed": true }), |_| "The remote store has this cluster's owner marker.".to_owned());
             true
         }
-        RemoteCommand::Adopt { topic, partition, manifest, empty, yes, bootstrap, .. } => {
+        RemoteCommand::Adopt { topic, partition, manifest, empty, yes, client, .. } => {
             let choice = manifest
                 .map_or(if empty { ManifestChoice::Empty } else { ManifestChoice::Newest }, ManifestChoice::Named);
-            Survey::collect(&bootstrap)?.adopt(topic.as_deref(), partition, &choice, yes)?
+            Survey::collect(&client)?.adopt(topic.as_deref(), partition, &choice, yes)?
         }
-        RemoteCommand::Restore { confirm, bootstrap } => restore::run(&bootstrap, confirm)?,
-    };
-    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::from(UNHEALTHY) })
-}
-
-/// Returns a progress bar, which is drawn only in a terminal. `amounts` is the template of the text after the bar.
-fn progress(message: &'static str, length: u64, amounts: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {amounts}, {{eta}} left"));
-    ProgressBar::new(length).with_style(style.expect("the template is valid")).with_message(message)
-}
-
-fn ask(question: &str) -> String {
-    println!("{question}");
-    io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default().trim().to_owned()
+        RemoteCommand::Restore { confirm, client } => restore::run(&client, confirm)?,
+    })
 }
 
 /// A tiered partition, as its leader reports it.
@@ -130,30 +116,33 @@ impl Partition {
 }
 
 /// The state of tiered storage on all brokers.
-#[derive(Default, Serialize)]
-struct Survey {
+#[derive(Serialize)]
+struct Survey<'a> {
     #[serde(skip)]
-    brokers: BTreeMap<i32, Admin>,
+    client: &'a ClientArgs,
+    #[serde(skip)]
+    admin: AdminClient,
     partitions: Vec<Partition>,
     /// The reasons why partitions may be missing from the list, or why brokers cannot use the store.
     problems: Vec<String>,
 }
 
-impl Survey {
-    fn collect(bootstrap: &ConnectArgs) -> Result<Survey, String> {
-        let (mut survey, credentials, mut admin) = (Survey::default(), bootstrap.credentials()?, bootstrap.connect()?);
+impl Survey<'_> {
+    fn collect(client: &ClientArgs) -> Result<Survey<'_>, String> {
+        let admin = client.connect()?;
+        let status = |target| admin.remote::<BrokerStatus>(target, &RemoteRequest::Status);
         // This also turns a missing permission into an error.
-        let mut leaderless = BTreeSet::from_iter(admin.remote::<BrokerStatus>(&RemoteRequest::Status)?.leaderless);
-        for (leader, address) in admin.brokers()? {
-            let connected = Admin::connect(&[address], &credentials);
-            match connected.and_then(|mut admin| Ok((admin.remote::<BrokerStatus>(&RemoteRequest::Status)?, admin))) {
-                Ok((status, admin)) => {
+        let mut leaderless = BTreeSet::from_iter(status(Target::Any)?.leaderless);
+        let responses = in_parallel(admin.cluster()?.live_brokers(), |id| status(Target::Broker(*id)));
+        let mut survey = Survey { client, admin, partitions: Vec::new(), problems: Vec::new() };
+        for (leader, response) in responses {
+            match response {
+                Ok(status) => {
                     survey.problems.extend(
                         status.store_error.map(|error| format!("Broker {leader} cannot use the store: {error}.")),
                     );
                     survey.partitions.extend(status.partitions.into_iter().map(|tier| Partition { leader, tier }));
                     leaderless.extend(status.leaderless);
-                    survey.brokers.insert(leader, admin);
                 }
                 Err(error) => survey.problems.push(format!("Broker {leader} does not respond: {error}")),
             }
@@ -167,7 +156,7 @@ impl Survey {
 
     /// Keeps only the partitions of `topic`, if one is given.
     fn select(&mut self, topic: Option<&str>) -> Result<(), String> {
-        self.problems.iter().for_each(|problem| eprintln!("{problem}"));
+        self.problems.iter().for_each(|problem| note(problem));
         let Some(topic) = topic else { return Ok(()) };
         self.partitions.retain(|it| it.tier.topic == topic);
         if self.partitions.is_empty() {
@@ -177,18 +166,15 @@ impl Survey {
         }
     }
 
-    fn print(mut self, json: bool) -> bool {
+    fn print(mut self) -> bool {
         let stalled = self.partitions.iter().filter_map(|it| Some((it.name(), it.tier.stall_reason.as_ref()?)));
         let stalled: Vec<_> = stalled.map(|(name, reason)| format!("Partition {name} is stalled: {reason}.")).collect();
         self.problems.extend(stalled);
-        let text =
-            if json { serde_json::to_string(&self).expect("the status is serializable as JSON") } else { self.table() };
-        // Ignore write errors, such as a closed pipe.
-        writeln!(io::stdout(), "{text}").ok();
+        self.client.print(&self, Survey::render);
         self.problems.is_empty()
     }
 
-    fn table(&self) -> String {
+    fn render(&self) -> String {
         let row = |topic: &[Partition]| {
             let sum = |of: fn(&TierStatus) -> u64| topic.iter().map(|it| of(&it.tier)).sum::<u64>();
             let [local, remote, lag] = [sum(|it| it.local_bytes), sum(|it| it.remote_bytes), sum(|it| it.lag_bytes)]
@@ -207,7 +193,7 @@ impl Survey {
         let head = ["TOPIC", "PARTITIONS", "LOCAL", "REMOTE", "UPLOAD LAG", "RECORDS NOT UPLOADED", "STALLED"];
         let table = match self.partitions.is_empty() {
             true => "No broker leads a partition with remote.storage.enable=true.".to_owned(),
-            false => columns(head, self.partitions.chunk_by(|a, b| a.tier.topic == b.tier.topic).map(row)),
+            false => table(head, self.partitions.chunk_by(|a, b| a.tier.topic == b.tier.topic).map(row)),
         };
         if self.problems.is_empty() { table } else { format!("{table}\n\n{}", self.problems.join("\n")) }
     }
@@ -215,30 +201,31 @@ impl Survey {
     fn verify(mut self, topic: Option<&str>) -> Result<bool, String> {
         self.select(topic)?;
         let total = self.partitions.iter().map(|it| it.tier.remote_bytes).sum();
-        let (bar, mut problems) = (progress("Verifying", total, "{bytes} of {total_bytes}, {bytes_per_sec}"), 0);
+        let (bar, mut problems) =
+            (progress("Verifying", total, "{bytes} of {total_bytes}, {bytes_per_sec}"), Vec::new());
         for partition in &self.partitions {
-            let (admin, mut next) =
-                (self.brokers.get_mut(&partition.leader).expect("the leader has responded"), Some(0));
+            let mut next = Some(0);
             while let Some(offset) = next {
                 let request = RemoteRequest::Verify(partition.tier.topic.clone(), partition.tier.partition, offset);
-                let verified: Verified = admin.remote(&request)?;
+                let verified: Verified = self.admin.remote(Target::Broker(partition.leader), &request)?;
                 bar.inc(verified.bytes);
-                verified
-                    .problems
-                    .iter()
-                    .for_each(|problem| bar.suspend(|| println!("{}: {problem}", partition.name())));
-                (next, problems) = (verified.next_offset, problems + verified.problems.len());
+                for problem in verified.problems {
+                    bar.suspend(|| self.client.say(&format!("{}: {problem}", partition.name())));
+                    problems.push(format!("{}: {problem}", partition.name()));
+                }
+                next = verified.next_offset;
             }
         }
         let (bytes, count) = (HumanBytes(bar.position()), self.partitions.len());
         bar.finish_and_clear();
-        match problems {
-            0 => println!("Verified {bytes} in {count} partitions. No object is missing or corrupt."),
-            _ => {
-                println!("Verified {bytes} in {count} partitions. Ranges with missing or corrupt objects: {problems}.")
+        let result = json!({ "bytes": bytes.0, "partitions": count, "corrupt": problems, "problems": self.problems });
+        self.client.print(&result, |_| match problems.len() {
+            0 => format!("Verified {bytes} in {count} partitions. No object is missing or corrupt."),
+            ranges => {
+                format!("Verified {bytes} in {count} partitions. Ranges with missing or corrupt objects: {ranges}.")
             }
-        }
-        Ok(problems == 0 && self.problems.is_empty())
+        });
+        Ok(problems.is_empty() && self.problems.is_empty())
     }
 
     fn adopt(
@@ -254,7 +241,8 @@ impl Survey {
             return match index {
                 Some(index) => Err(format!("No broker leads partition {index} of the topic")),
                 None => {
-                    println!("No partition is frozen.");
+                    self.client
+                        .print(&json!({ "continued": 0, "partitions": 0 }), |_| "No partition is frozen.".to_owned());
                     Ok(self.problems.is_empty())
                 }
             };
@@ -263,14 +251,14 @@ impl Survey {
             (Vec::new(), progress("Searching", self.partitions.len() as u64, "{pos} of {len} partitions"));
         for partition in bar.wrap_iter(self.partitions.iter()) {
             let (topic, index) = (partition.tier.topic.clone(), partition.tier.partition);
-            let admin = self.brokers.get_mut(&partition.leader).expect("the leader has responded");
-            match admin.remote::<AdoptionPlan>(&RemoteRequest::PlanAdoption(topic.clone(), index, choice.clone())) {
+            let request = RemoteRequest::PlanAdoption(topic.clone(), index, choice.clone());
+            match self.admin.remote::<AdoptionPlan>(Target::Broker(partition.leader), &request) {
                 Ok(plan) => {
-                    bar.suspend(|| println!("{}: {}", partition.name(), describe(&plan)));
+                    bar.suspend(|| self.client.say(&format!("{}: {}", partition.name(), describe(&plan))));
                     let choice = plan.manifest.map_or(ManifestChoice::Empty, ManifestChoice::Named);
                     adoptions.push((partition.leader, RemoteRequest::Adopt(topic, index, choice, plan.sequence)));
                 }
-                Err(error) => bar.suspend(|| println!("{}: {error}", partition.name())),
+                Err(error) => bar.suspend(|| self.client.say(&format!("{}: {error}", partition.name()))),
             }
         }
         bar.finish_and_clear();
@@ -279,10 +267,12 @@ impl Survey {
         }
         let bar = progress("Adopting", adoptions.len() as u64, "{pos} of {len} partitions");
         for (leader, request) in bar.wrap_iter(adoptions.iter()) {
-            self.brokers.get_mut(leader).expect("the leader has responded").remote::<()>(request)?;
+            self.admin.remote::<()>(Target::Broker(*leader), request)?;
         }
         bar.finish_and_clear();
-        println!("Continued {} of {} partitions.", adoptions.len(), self.partitions.len());
+        let (continued, partitions) = (adoptions.len(), self.partitions.len());
+        let result = json!({ "continued": continued, "partitions": partitions });
+        self.client.print(&result, |_| format!("Continued {continued} of {partitions} partitions."));
         Ok(adoptions.len() == self.partitions.len() && self.problems.is_empty())
     }
 }

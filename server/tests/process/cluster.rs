@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use crate::broker::{Folder, await_some, command, listening, terminate};
 use crate::budgets::large_batch_costs;
+use crate::cli::Cli;
 use crate::client::{Client, TOPIC};
 use crate::security::{corelog, write_file};
 
@@ -132,6 +133,11 @@ impl Cluster {
     pub(crate) fn lose_disk(&mut self, number: u8) {
         self.kill(number);
         fs::remove_dir_all(self.folders[number as usize].data()).expect("the data directory exists");
+    }
+
+    /// Returns the command-line tool, with node `through` as its bootstrap server.
+    pub(crate) fn cli(&self, through: u8) -> Cli {
+        Cli::new(self.client_address(through))
     }
 
     pub(crate) fn output(&self, words: &[&str]) -> Output {

@@ -8,6 +8,7 @@ mod bad_input;
 mod broker;
 mod budgets;
 mod certificates;
+mod cli;
 mod client;
 mod cluster;
 mod configuration;

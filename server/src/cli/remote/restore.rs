@@ -1,70 +1,66 @@
 //! `corelog remote restore`. Every step skips work that is already done, so an interrupted restore can be run again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use engine::metadata::brokers::address;
 use engine::node::remote_admin::{
     Backup, PreparedPartition, RemoteRequest, SavedOffset, SavedOffsets, SavedTopic, StoredPartitions,
 };
-use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+use serde_json::json;
 
-use super::{ask, progress};
-use crate::admin::credentials::Credentials;
-use crate::admin::{Admin, check_error};
-use crate::cli::connect::ConnectArgs;
+use crate::admin::clock::Backoff;
+use crate::admin::{AdminClient, AdminResult, CoordinatorType, Target, check_error};
+use crate::cli::args::{ClientArgs, ask};
+use crate::cli::output::progress;
 
 /// How long the group coordinators of a new cluster may take to start.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 const RETENTION_CONFIGS: [&str; 2] = ["retention.ms", "retention.bytes"];
 
 struct Restore {
-    admin: Admin,
-    credentials: Credentials,
-    /// The connections to group coordinators, by address.
-    coordinators: BTreeMap<String, Admin>,
+    admin: AdminClient,
     problems: Vec<String>,
 }
 
 /// Restores the cluster. Returns false if something could not be restored.
-pub(super) fn run(bootstrap: &ConnectArgs, confirm: Option<String>) -> Result<bool, String> {
-    let (admin, credentials) = (bootstrap.connect()?, bootstrap.credentials()?);
-    let mut restore = Restore { admin, credentials, coordinators: BTreeMap::new(), problems: Vec::new() };
-    let backup: Backup = restore.admin.remote(&RemoteRequest::FindBackup)?;
+pub(super) fn run(client: &ClientArgs, confirm: Option<String>) -> Result<bool, String> {
+    let mut restore = Restore { admin: client.connect()?, problems: Vec::new() };
+    let backup: Backup = restore.admin.remote(Target::Any, &RemoteRequest::FindBackup)?;
     let (id, stored) = (&backup.cluster_id, restore.list_partitions()?);
-    match backup.time_ms.map(|ms| UNIX_EPOCH + Duration::from_secs(ms.unsigned_abs() / 1000)) {
-        Some(time) => println!(
+    client.say(&match backup.time_ms.map(|ms| UNIX_EPOCH + Duration::from_secs(ms.unsigned_abs() / 1000)) {
+        Some(time) => format!(
             "Cluster {id} last changed its backup at {}, with {} topics.",
             humantime::format_rfc3339(time),
             backup.topics.len()
         ),
-        None => println!("Cluster {id} has no backup, so only its tiered topics can be restored."),
-    }
-    println!(
+        None => format!("Cluster {id} has no backup, so only its tiered topics can be restored."),
+    });
+    client.say(&format!(
         "The store has records of {} partitions. Records that were not uploaded are lost, and topics without tiered\n\
          storage return empty. If the old cluster still runs, it can no longer use the store.",
         stored.values().map(BTreeSet::len).sum::<usize>()
-    );
+    ));
     let typed = confirm.unwrap_or_else(|| ask("Type the old cluster's id to continue:"));
     if typed != *id {
         return Err(format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed"));
     }
-    restore.admin.remote::<()>(&RemoteRequest::TakeOver(id.clone()))?;
+    restore.admin.remote::<()>(Target::Any, &RemoteRequest::TakeOver(id.clone()))?;
     // The old cluster may have uploaded more until now.
     let stored = restore.list_partitions()?;
     let topics = restore.topics(&backup, stored)?;
     let groups = restore.offsets(&backup)?;
     // The ACLs come last, because they may not allow this client's other steps.
-    restore.admin.remote::<()>(&RemoteRequest::RestoreAcls(id.clone()))?;
-    println!(
-        "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
-    );
-    restore.problems.iter().for_each(|problem| println!("{problem}"));
+    restore.admin.remote::<()>(Target::Any, &RemoteRequest::RestoreAcls(id.clone()))?;
+    client.print(&json!({ "topics": topics, "groups": groups, "problems": restore.problems }), |_| {
+        let summary = format!(
+            "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
+        );
+        [&[summary], &restore.problems[..]].concat().join("\n")
+    });
     Ok(restore.problems.is_empty())
 }
 
@@ -73,7 +69,7 @@ impl Restore {
     fn list_partitions(&mut self) -> Result<BTreeMap<String, BTreeSet<i32>>, String> {
         let (mut stored, mut next) = (BTreeMap::<_, BTreeSet<_>>::new(), Some(String::new()));
         while let Some(after) = next {
-            let listed: StoredPartitions = self.admin.remote(&RemoteRequest::ListPartitions(after))?;
+            let listed: StoredPartitions = self.admin.remote(Target::Any, &RemoteRequest::ListPartitions(after))?;
             listed.partitions.into_iter().for_each(|(id, index)| stored.entry(id).or_default().extend([index]));
             next = listed.next;
         }
@@ -93,7 +89,7 @@ impl Restore {
             let (mut topic, mut pointers) = (saved.get(id).copied().cloned(), Vec::new());
             for index in stored.remove(id).unwrap_or_default() {
                 let prepared: PreparedPartition =
-                    self.admin.remote(&RemoteRequest::PreparePartition(id.clone(), index))?;
+                    self.admin.remote(Target::Any, &RemoteRequest::PreparePartition(id.clone(), index))?;
                 topic = merge(topic, prepared.topic);
                 let name = topic.as_ref().map_or(id, |topic| &topic.name);
                 self.problems.extend(prepared.problem.map(|problem| format!("Partition {name}-{index}: {problem}.")));
@@ -115,7 +111,7 @@ impl Restore {
                     ));
                 }
             }
-            match self.admin.remote::<usize>(&RemoteRequest::RestoreTopic(topic, pointers)) {
+            match self.admin.remote::<usize>(Target::Any, &RemoteRequest::RestoreTopic(topic, pointers)) {
                 Ok(replicas) => {
                     restored += 1;
                     if let Some(saved) = saved.filter(|saved| saved.replication_factor > replicas) {
@@ -134,22 +130,19 @@ impl Restore {
     }
 
     /// Commits the saved offsets, and returns the number of groups.
-    #[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
     fn offsets(&mut self, backup: &Backup) -> Result<usize, String> {
         let (bar, mut groups) = (progress("Restoring offsets", backup.offset_partitions.len() as u64, "{percent}%"), 0);
         for partition in bar.wrap_iter(backup.offset_partitions.iter()) {
             let saved: SavedOffsets =
-                self.admin.remote(&RemoteRequest::ReadOffsets(backup.cluster_id.clone(), *partition))?;
+                self.admin.remote(Target::Any, &RemoteRequest::ReadOffsets(backup.cluster_id.clone(), *partition))?;
             for (group, topics) in &saved {
-                let began = Instant::now();
+                let mut backoff = Backoff::new(COORDINATOR_TIMEOUT);
                 while let Err(error) = self.commit(group, topics) {
-                    if began.elapsed() > COORDINATOR_TIMEOUT {
+                    if !backoff.wait() {
                         return Err(format!(
                             "Cannot restore the offsets of the group {group}: {error} Run the command again"
                         ));
                     }
-                    self.coordinators.clear();
-                    std::thread::sleep(RETRY_DELAY);
                 }
                 groups += 1;
             }
@@ -159,21 +152,12 @@ impl Restore {
     }
 
     /// Commits a group's offsets, unless the group already has some in this cluster.
-    fn commit(&mut self, group: &str, topics: &BTreeMap<String, Vec<SavedOffset>>) -> Result<(), String> {
-        let find = FindCoordinatorRequest { key: group.into(), ..Default::default() };
-        let address = self.admin.send(&find, 3, |response| {
-            check_error(response.error_code, response.error_message.as_deref())
-                .map(|()| address(&response.host, response.port))
-        })?;
-        if !self.coordinators.contains_key(&address) {
-            self.coordinators
-                .insert(address.clone(), Admin::connect(std::slice::from_ref(&address), &self.credentials)?);
-        }
-        let coordinator = self.coordinators.get_mut(&address).expect("the connection has been added");
+    fn commit(&self, group: &str, topics: &BTreeMap<String, Vec<SavedOffset>>) -> AdminResult<()> {
+        let coordinator = Target::Coordinator(CoordinatorType::Group, group);
         let fetch = OffsetFetchRequest { group_id: group.into(), topics: None, ..Default::default() };
-        if coordinator
-            .send(&fetch, 7, |response| check_error(response.error_code, None).map(|()| !response.topics.is_empty()))?
-        {
+        if self.admin.read(coordinator, &fetch, 7..=7, |response| {
+            check_error(response.error_code, None).map(|()| !response.topics.is_empty())
+        })? {
             return Ok(());
         }
         let topics = topics.iter().map(|(name, offsets)| {
@@ -190,7 +174,7 @@ impl Restore {
             }
         });
         let commit = OffsetCommitRequest { group_id: group.into(), topics: topics.collect(), ..Default::default() };
-        coordinator.send(&commit, 8, |response| {
+        self.admin.change(coordinator, &commit, 8..=8, |response| {
             response
                 .topics
                 .iter()

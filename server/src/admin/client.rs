@@ -1,0 +1,371 @@
+//! The connection pool, and the routing and retrying of single requests.
+//!
+//! Every request has the client's timeout as its deadline, which includes finding the broker, connecting and all
+//! retries. The caller states through its choice of method whether a request may be sent twice:
+//!
+//! | Method | Sent again after | Unknown outcome is reported |
+//! |---|---|---|
+//! | [`AdminClient::read`] | any transient error | no |
+//! | [`AdminClient::change_idempotent`] | any transient error | yes |
+//! | [`AdminClient::change`] | errors that prove that nothing changed | yes |
+//!
+//! Three failures are final, so that a command reports them at once: a cluster that has never responded, a
+//! [`Target::Broker`] that is down, and a timeout.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use engine::metadata::brokers::address;
+use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
+use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
+use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use engine::protocol::{ApiKey, ErrorCode, Message, Request};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::clock::{Backoff, now};
+use super::connection::{Connection, Frame, Versions, api_versions_request, versions_in};
+use super::credentials::Credentials;
+use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
+
+/// The time limit for connecting and logging in to a broker when the client can try another one, or do without it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const METADATA_VERSIONS: RangeInclusive<i16> = 7..=12;
+
+/// The broker that a request must go to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Target<'a> {
+    /// Any broker. The same one is used for as long as it responds, so that reads see the client's earlier changes.
+    Any,
+    /// The broker with this id.
+    Broker(i32),
+    /// The leader of a topic's partition. For many partitions, use [`AdminClient::per_leader`].
+    Leader(&'a str, i32),
+    /// The coordinator of a group or transactional id. For many, use [`AdminClient::per_coordinator`].
+    Coordinator(CoordinatorType, &'a str),
+}
+
+/// The key types of FindCoordinator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CoordinatorType {
+    Group = 0,
+    Transaction = 1,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Read,
+    IdempotentChange,
+    Change,
+}
+
+/// A client of one cluster. It connects on first use, and several threads can share it.
+pub(crate) struct AdminClient {
+    bootstrap: Vec<String>,
+    credentials: Credentials,
+    timeout: Duration,
+    pool: Mutex<Pool>,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// The connections without a request in flight, by address.
+    idle: BTreeMap<String, Vec<Connection>>,
+    /// The last known address of each broker.
+    addresses: BTreeMap<i32, String>,
+    /// The address that last served a request for [`Target::Any`]. `None` until the cluster has responded.
+    preferred: Option<String>,
+}
+
+impl AdminClient {
+    /// Creates a client for the cluster of the brokers at `bootstrap`. `timeout` limits each request with its retries.
+    pub(crate) fn new(bootstrap: Vec<String>, credentials: Credentials, timeout: Duration) -> AdminClient {
+        AdminClient { bootstrap, credentials, timeout, pool: Mutex::default() }
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns the value for a request's `timeout_ms` field. It is shorter than the client's timeout, so that the
+    /// broker's more specific error arrives in time.
+    pub(crate) fn timeout_ms(&self) -> i32 {
+        i32::try_from(self.timeout.as_millis() * 4 / 5).unwrap_or(i32::MAX)
+    }
+
+    /// Sends a request that changes nothing, in the highest of `versions` that the broker supports.
+    ///
+    /// `convert` reads the response. If it returns a transient error, the request is routed and sent again.
+    pub(crate) fn read<'a, R: Request<'a>, T>(
+        &self,
+        target: Target<'_>,
+        request: &R,
+        versions: RangeInclusive<i16>,
+        mut convert: impl FnMut(R::Response<'_>) -> AdminResult<T>,
+    ) -> AdminResult<T> {
+        self.call(Effect::Read, target, R::API_KEY, request, versions, |frame| convert(frame.decode()?))
+    }
+
+    /// Like [`AdminClient::read`], for a change that must not be made twice, such as creating a topic.
+    pub(crate) fn change<'a, R: Request<'a>, T>(
+        &self,
+        target: Target<'_>,
+        request: &R,
+        versions: RangeInclusive<i16>,
+        mut convert: impl FnMut(R::Response<'_>) -> AdminResult<T>,
+    ) -> AdminResult<T> {
+        self.call(Effect::Change, target, R::API_KEY, request, versions, |frame| convert(frame.decode()?))
+    }
+
+    /// Like [`AdminClient::read`], for a change whose repetition has the same result, such as setting a config.
+    pub(crate) fn change_idempotent<'a, R: Request<'a>, T>(
+        &self,
+        target: Target<'_>,
+        request: &R,
+        versions: RangeInclusive<i16>,
+        mut convert: impl FnMut(R::Response<'_>) -> AdminResult<T>,
+    ) -> AdminResult<T> {
+        self.call(Effect::IdempotentChange, target, R::API_KEY, request, versions, |frame| convert(frame.decode()?))
+    }
+
+    /// Reads through one of Corelog's own APIs, whose bodies are JSON. If the broker is Apache Kafka or an older
+    /// Corelog, nothing is sent and the error is [`ErrorKind::Unsupported`].
+    pub(crate) fn read_json<T: DeserializeOwned>(
+        &self,
+        target: Target<'_>,
+        api: ApiKey,
+        request: &impl Serialize,
+    ) -> AdminResult<T> {
+        self.call_json(Effect::Read, target, api, request)
+    }
+
+    /// Like [`AdminClient::read_json`], for a change that must not be made twice.
+    pub(crate) fn change_json<T: DeserializeOwned>(
+        &self,
+        target: Target<'_>,
+        api: ApiKey,
+        request: &impl Serialize,
+    ) -> AdminResult<T> {
+        self.call_json(Effect::Change, target, api, request)
+    }
+
+    /// Returns a node's levels of `corelog.version`, or `None` if it does not know the feature, as with Apache Kafka.
+    pub(crate) fn versions(&self, target: Target<'_>) -> AdminResult<Option<Versions>> {
+        self.read(target, &api_versions_request(), 3..=3, |response| {
+            check_error(response.error_code, None).map(|()| versions_in(&response))
+        })
+    }
+
+    fn call_json<T: DeserializeOwned>(
+        &self,
+        effect: Effect,
+        target: Target<'_>,
+        api: ApiKey,
+        request: &impl Serialize,
+    ) -> AdminResult<T> {
+        assert!(!api.is_kafka(), "only Corelog's own APIs have JSON bodies");
+        // All of these APIs have the same layout.
+        let body = serde_json::to_vec(request).expect("the request is serializable as JSON").into();
+        self.call(effect, target, api, &CorelogRemoteStorageRequest { body }, 0..=0, |frame| {
+            let response: CorelogRemoteStorageResponse<'_> = frame.decode()?;
+            // A missing ACL is named after the Kafka API that needs the same operation on the cluster.
+            let same_acl = if effect == Effect::Read { ApiKey::DescribeCluster } else { api };
+            check_error(response.error_code, response.error_message.as_deref())
+                .map_err(|error| error.with_missing_acl(same_acl, None))?;
+            serde_json::from_slice(&response.body).map_err(|error| {
+                let message = format!("The broker's response is not understood: {error}. Use the broker's release");
+                AdminError::new(ErrorKind::Unsupported, message)
+            })
+        })
+    }
+
+    fn call<'a, T>(
+        &self,
+        effect: Effect,
+        target: Target<'_>,
+        api: ApiKey,
+        body: &impl Message<'a>,
+        versions: RangeInclusive<i16>,
+        mut convert: impl FnMut(&Frame) -> AdminResult<T>,
+    ) -> AdminResult<T> {
+        let (mut backoff, mut is_outcome_unknown) = (Backoff::new(self.timeout), false);
+        loop {
+            let mut is_sent = false;
+            let response = self.attempt(target, api, body, &versions, backoff.deadline(), &mut is_sent);
+            let error = match response.and_then(|frame| convert(&frame)) {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            is_outcome_unknown |= is_sent && effect != Effect::Read && leaves_outcome_unknown(&error);
+            let is_safe = effect != Effect::Change || !is_outcome_unknown;
+            if is_safe && self.may_succeed_later(target, &error) && backoff.wait() {
+                continue;
+            }
+            let name = match target {
+                Target::Leader(name, _) if error.code == Some(ErrorCode::TopicAuthorizationFailed) => Some(name),
+                Target::Coordinator(_, name) if error.code != Some(ErrorCode::TopicAuthorizationFailed) => Some(name),
+                _ => None,
+            };
+            let error = error.with_missing_acl(api, name);
+            return Err(if is_outcome_unknown {
+                error.with_unknown_outcome()
+            } else {
+                error.without_unknown_outcome()
+            });
+        }
+    }
+
+    fn may_succeed_later(&self, target: Target<'_>, error: &AdminError) -> bool {
+        match target {
+            // Most transient errors mean that another broker is responsible now.
+            Target::Broker(_) => is_postponed(error),
+            _ => error.is_transient() && self.pool().preferred.is_some(),
+        }
+    }
+
+    /// Routes and sends a request once. Sets `is_sent` if the broker may have received it.
+    fn attempt<'a>(
+        &self,
+        target: Target<'_>,
+        api: ApiKey,
+        body: &impl Message<'a>,
+        versions: &RangeInclusive<i16>,
+        deadline: Instant,
+        is_sent: &mut bool,
+    ) -> AdminResult<Frame> {
+        let mut connection = match self.address_of(target, deadline)? {
+            Some(address) => self.connect(&address, deadline.min(now() + PROBE_TIMEOUT))?,
+            None => self.connect_to_any(deadline)?,
+        };
+        let response = match connection.negotiate(api, versions) {
+            Ok(version) => {
+                *is_sent = true;
+                Ok(connection.send(api, version, body, deadline)?)
+            }
+            Err(unsupported) => Err(unsupported),
+        };
+        let mut pool = self.pool();
+        if target == Target::Any && connection.is_established() {
+            pool.preferred = Some(connection.address().to_owned());
+        }
+        pool.idle.entry(connection.address().to_owned()).or_default().push(connection);
+        response
+    }
+
+    /// Looks up the address of `target`. Returns `None` for any broker.
+    fn address_of(&self, target: Target<'_>, deadline: Instant) -> AdminResult<Option<String>> {
+        let id = match target {
+            Target::Any => return Ok(None),
+            Target::Broker(id) => id,
+            Target::Leader(topic, index) => self.find_leader(topic, index, deadline)?,
+            Target::Coordinator(key_type, key) => return self.find_coordinator(key_type, key, deadline).map(Some),
+        };
+        if !self.pool().addresses.contains_key(&id) {
+            self.look_up(Vec::new(), deadline, |_| Ok(()))?;
+        }
+        let unknown = || format!("Broker {id} is down or not in this cluster; run `corelog cluster status`");
+        self.pool()
+            .addresses
+            .get(&id)
+            .cloned()
+            .map(Some)
+            .ok_or_else(|| AdminError::new(ErrorKind::Unreachable, unknown()))
+    }
+
+    fn look_up<T>(
+        &self,
+        topics: Vec<MetadataRequestTopic<'_>>,
+        deadline: Instant,
+        convert: impl FnOnce(&MetadataResponse<'_>) -> AdminResult<T>,
+    ) -> AdminResult<T> {
+        let request = MetadataRequest { topics: Some(topics), allow_auto_topic_creation: false, ..Default::default() };
+        let frame = self.attempt(Target::Any, ApiKey::Metadata, &request, &METADATA_VERSIONS, deadline, &mut false)?;
+        let response: MetadataResponse<'_> = frame.decode()?;
+        response.brokers.iter().for_each(|it| self.learn_address(it.node_id, &it.host, it.port));
+        convert(&response)
+    }
+
+    fn find_leader(&self, name: &str, index: i32, deadline: Instant) -> AdminResult<i32> {
+        self.look_up(
+            vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }],
+            deadline,
+            |response| {
+                let topic = response.topics.first();
+                check_resource(ApiKey::Metadata, name, topic.map_or(0, |topic| topic.error_code), None)?;
+                match topic.and_then(|topic| topic.partitions.iter().find(|it| it.partition_index == index)) {
+                    Some(partition) if partition.leader_id >= 0 => Ok(partition.leader_id),
+                    Some(_) => Err(AdminError::from_code(ErrorCode::LeaderNotAvailable, None)),
+                    None => Err(AdminError::from_code(ErrorCode::UnknownTopicOrPartition, None)),
+                }
+            },
+        )
+    }
+
+    fn find_coordinator(&self, key_type: CoordinatorType, key: &str, deadline: Instant) -> AdminResult<String> {
+        let (api, request) = (
+            ApiKey::FindCoordinator,
+            FindCoordinatorRequest { key: key.into(), key_type: key_type as i8, ..Default::default() },
+        );
+        let frame = self.attempt(Target::Any, api, &request, &(1..=3), deadline, &mut false)?;
+        let response: FindCoordinatorResponse<'_> = frame.decode()?;
+        check_resource(api, key, response.error_code, None)?;
+        Ok(address(&response.host, response.port))
+    }
+
+    /// Records a broker's address from a response.
+    pub(super) fn learn_address(&self, id: i32, host: &str, port: i32) {
+        self.pool().addresses.insert(id, address(host, port));
+    }
+
+    /// Tries the broker that responded last, then the bootstrap addresses, then all other known brokers.
+    fn connect_to_any(&self, deadline: Instant) -> AdminResult<Connection> {
+        let mut candidates: Vec<String> = Vec::new();
+        let pool = self.pool();
+        for address in pool.preferred.iter().chain(&self.bootstrap).chain(pool.addresses.values()) {
+            if !candidates.contains(address) {
+                candidates.push(address.clone());
+            }
+        }
+        drop(pool);
+        let mut failures = Vec::new();
+        for (tried, address) in candidates.iter().enumerate() {
+            let left = deadline.saturating_duration_since(now());
+            let limit = if tried + 1 < candidates.len() { PROBE_TIMEOUT.min(left / 2) } else { left };
+            match self.connect(address, now() + limit) {
+                Ok(connection) => return Ok(connection),
+                Err(error) if matches!(error.kind, ErrorKind::Unreachable | ErrorKind::Timeout) => {
+                    failures.push(error.message);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let error = AdminError::new(ErrorKind::Unreachable, failures.join(" "));
+        Err(error.and("Check that the cluster is running, and that --bootstrap-server (-b) has its address"))
+    }
+
+    fn connect(&self, address: &str, deadline: Instant) -> AdminResult<Connection> {
+        let idle = self
+            .pool()
+            .idle
+            .get_mut(address)
+            .and_then(|idle| std::iter::from_fn(|| idle.pop()).find(Connection::is_reusable));
+        idle.map_or_else(|| Connection::open(address, &self.credentials, deadline), Ok)
+    }
+
+    fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock().expect("the pool's lock is not poisoned")
+    }
+}
+
+/// Returns true if the broker rejected the request before starting it, and will accept it later.
+fn is_postponed(error: &AdminError) -> bool {
+    matches!(error.code, Some(ErrorCode::CoordinatorLoadInProgress | ErrorCode::ThrottlingQuotaExceeded))
+}
+
+/// Returns true if a change that failed with `error` may still have been made. A controller, coordinator or leader that
+/// reports the loss of its role may have appended the change before.
+pub(super) fn leaves_outcome_unknown(error: &AdminError) -> bool {
+    (error.is_transient() || error.kind == ErrorKind::Timeout) && !is_postponed(error)
+}

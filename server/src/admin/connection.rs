@@ -1,0 +1,309 @@
+//! A blocking connection to one broker, with TLS, version negotiation and SASL.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use engine::metadata::features::CORELOG_VERSION;
+use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use engine::protocol::{ApiKey, Decoder, Encoder, Message, RequestHeader, ResponseHeader, Uuid, next_frame};
+use engine::version::Version;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, Stream};
+use serde::Serialize;
+
+use super::clock::now;
+use super::credentials::{Credentials, Password};
+use super::error::{AdminError, AdminResult, ErrorKind, check_error};
+use crate::config::host_and_port;
+use crate::handlers::api_versions::CORELOG_SOFTWARE_NAME;
+use crate::security::sasl::Mechanism;
+use crate::security::sasl::scram::Login;
+use crate::security::tls::describe_io_error;
+
+/// The time limit of the TCP handshake with each address of a host.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
+const CLIENT_ID: &str = "corelog";
+
+/// The levels of the feature `corelog.version`, as reported by one node.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Versions {
+    /// The cluster's finalized level.
+    pub finalized: i16,
+    /// The highest level that the node supports.
+    pub max: i16,
+}
+
+/// An authenticated connection with at most one request in flight.
+pub(super) struct Connection {
+    address: String,
+    socket: Socket,
+    tls: Option<ClientConnection>,
+    /// The versions that the broker supports, by API key.
+    apis: BTreeMap<i16, RangeInclusive<i16>>,
+    /// The highest level of `corelog.version` that the broker supports. `None` for Apache Kafka.
+    max_level: Option<i16>,
+    /// True once the broker has sent a Kafka response, which shows that the security protocol is right.
+    is_established: bool,
+    /// The time from which the connection is not reused, because its SASL session is about to expire.
+    expires: Option<Instant>,
+    correlation_id: i32,
+}
+
+/// A socket whose reads and writes fail at a deadline, however slowly the peer sends.
+struct Socket {
+    stream: TcpStream,
+    deadline: Instant,
+}
+
+fn time_left(deadline: Instant) -> io::Result<Duration> {
+    Some(deadline.saturating_duration_since(now())).filter(|left| !left.is_zero()).ok_or(io::ErrorKind::TimedOut.into())
+}
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.set_read_timeout(Some(time_left(self.deadline)?))?;
+        self.stream.read(buffer)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        self.stream.set_write_timeout(Some(time_left(self.deadline)?))?;
+        self.stream.write(buffer)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A response frame that has not been decoded yet.
+pub(super) struct Frame {
+    bytes: Bytes,
+    api: ApiKey,
+    version: i16,
+}
+
+impl Frame {
+    pub(super) fn decode<'a, M: Message<'a>>(&'a self) -> AdminResult<M> {
+        // The metadata of a large cluster has more elements than a request may have.
+        let mut decoder = Decoder::with_max_elements(&self.bytes, usize::MAX);
+        let header = ResponseHeader::decode(&mut decoder, self.api, self.version);
+        header.and_then(|_| M::decode(&mut decoder, self.version)).map_err(|error| {
+            AdminError::new(ErrorKind::Other, format!("The {} response is malformed: {error}", self.api.name()))
+        })
+    }
+}
+
+pub(super) fn api_versions_request() -> ApiVersionsRequest<'static> {
+    ApiVersionsRequest {
+        client_software_name: CORELOG_SOFTWARE_NAME.into(),
+        client_software_version: env!("CARGO_PKG_VERSION").into(),
+        ..Default::default()
+    }
+}
+
+/// Returns `None` if the node does not know the feature `corelog.version`, as with Apache Kafka.
+pub(super) fn versions_in(response: &ApiVersionsResponse<'_>) -> Option<Versions> {
+    let finalized = response.finalized_features.iter().find(|it| &*it.name == CORELOG_VERSION)?;
+    let supported = response.supported_features.iter().find(|it| &*it.name == CORELOG_VERSION)?;
+    Some(Versions { finalized: finalized.max_version_level, max: supported.max_version })
+}
+
+impl Connection {
+    /// Connects and logs in. The kernel accepts connections for a hung broker, so only the ApiVersions response shows
+    /// that the broker is usable.
+    pub(super) fn open(address: &str, credentials: &Credentials, deadline: Instant) -> AdminResult<Connection> {
+        let failed = |error: io::Error| {
+            AdminError::new(ErrorKind::Unreachable, format!("Cannot connect to the broker at {address}: {error}"))
+        };
+        let tls = credentials.tls.as_ref().map(|config| {
+            let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
+            ClientConnection::new(config.clone(), name).map_err(io::Error::other)
+        });
+        let mut connection = Connection {
+            address: address.to_owned(),
+            socket: Socket { stream: connect(address, deadline).map_err(failed)?, deadline },
+            tls: tls.transpose().map_err(failed)?,
+            apis: BTreeMap::new(),
+            max_level: None,
+            is_established: false,
+            expires: None,
+            correlation_id: 0,
+        };
+        let frame = connection.send(ApiKey::ApiVersions, 3, &api_versions_request(), deadline)?;
+        let response: ApiVersionsResponse<'_> = frame.decode()?;
+        check_error(response.error_code, None)?;
+        connection.apis = response.api_keys.iter().map(|it| (it.api_key, it.min_version..=it.max_version)).collect();
+        connection.max_level = versions_in(&response).map(|versions| versions.max);
+        credentials.sasl.iter().try_for_each(|password| connection.log_in(password, deadline))?;
+        Ok(connection)
+    }
+
+    pub(super) fn address(&self) -> &str {
+        &self.address
+    }
+
+    fn log_in(&mut self, password: &Password, deadline: Instant) -> AdminResult<()> {
+        let Password { mechanism, user, password, is_token } = password;
+        let handshake = SaslHandshakeRequest { mechanism: mechanism.name().into() };
+        let frame = self.send(ApiKey::SaslHandshake, 1, &handshake, deadline)?;
+        check_error(frame.decode::<SaslHandshakeResponse<'_>>()?.error_code, None)?;
+        let Mechanism::Scram(mechanism) = *mechanism else {
+            return self.token(format!("\0{user}\0{password}").into(), deadline).map(drop);
+        };
+        let login = Login::new(mechanism, user, *is_token, &Uuid(random_bytes()?).to_string());
+        let unverified = AdminError::new(
+            ErrorKind::Unauthenticated,
+            format!(
+                "SCRAM authentication failed: the broker at {} did not prove that it knows the password",
+                self.address
+            ),
+        );
+        let (last, verifier) = login.last(&self.token(login.first(), deadline)?, password).ok_or(unverified.clone())?;
+        if self.token(last, deadline)? == verifier { Ok(()) } else { Err(unverified) }
+    }
+
+    fn token(&mut self, token: Vec<u8>, deadline: Instant) -> AdminResult<Vec<u8>> {
+        let (request, sent_at) = (SaslAuthenticateRequest { auth_bytes: token.into() }, now());
+        let frame = self.send(ApiKey::SaslAuthenticate, 2, &request, deadline)?;
+        let response: SaslAuthenticateResponse<'_> = frame.decode()?;
+        check_error(response.error_code, response.error_message.as_deref())
+            .map_err(|error| error.and("Check the user name and password in --command-config"))?;
+        let lifetime = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+        self.expires = lifetime.and_then(|ms| sent_at.checked_add(Duration::from_millis(ms / 2)));
+        Ok(response.auth_bytes.to_vec())
+    }
+
+    /// Returns false if the broker has closed this idle connection, or is about to.
+    pub(super) fn is_reusable(&self) -> bool {
+        let stream = &self.socket.stream;
+        let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+        peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            && stream.set_nonblocking(false).is_ok()
+            && self.expires.is_none_or(|expires| now() < expires)
+    }
+
+    /// Returns the highest version of `api` within `wanted` that the broker supports.
+    ///
+    /// Corelog's own APIs are not advertised, and a broker closes the connection on an unknown key. Support for them is
+    /// therefore derived from the broker's highest `corelog.version`.
+    pub(super) fn negotiate(&self, api: ApiKey, wanted: &RangeInclusive<i16>) -> AdminResult<i16> {
+        let unsupported = |reason: &str| {
+            Err(AdminError::new(ErrorKind::Unsupported, format!("The broker at {} {reason}", self.address)))
+        };
+        if !api.is_kafka() {
+            return match self.max_level {
+                None => unsupported("is not a Corelog broker, and this operation needs Corelog"),
+                Some(level) if level < Version::V5.level() && api != ApiKey::CorelogRemoteStorage => {
+                    unsupported("runs an older release of Corelog that does not have this operation; upgrade it")
+                }
+                Some(_) => Ok(*wanted.end()),
+            };
+        }
+        let offered = self.apis.get(&api.code());
+        let is_common =
+            |version: &i16| offered.is_some_and(|it| it.contains(version)) && api.versions().contains(version);
+        match wanted.clone().rev().find(is_common) {
+            Some(version) => Ok(version),
+            None => unsupported(&format!("does not support {} version {} or later", api.name(), wanted.start())),
+        }
+    }
+
+    /// Sends a request and waits for its response. After an error, the connection must not be used again.
+    pub(super) fn send<'a>(
+        &mut self,
+        api: ApiKey,
+        version: i16,
+        body: &impl Message<'a>,
+        deadline: Instant,
+    ) -> AdminResult<Frame> {
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        let (correlation_id, client_id) = (self.correlation_id, Some(CLIENT_ID.into()));
+        let mut encoder = Encoder::frame();
+        RequestHeader { api_key: api, api_version: version, correlation_id, client_id }.encode(&mut encoder);
+        body.encode(&mut encoder, version);
+        let encoded = encoder.finish();
+        let request =
+            encoded.map_err(|error| AdminError::invalid(format!("The request is invalid: {error}")))?.concat();
+        self.socket.deadline = deadline;
+        let response = match &mut self.tls {
+            Some(tls) => exchange(&mut Stream::new(tls, &mut self.socket), &request),
+            None => exchange(&mut self.socket, &request),
+        };
+        let bytes = response.and_then(|bytes| match bytes.starts_with(&correlation_id.to_be_bytes()) {
+            true => Ok(bytes),
+            false => Err(io::Error::other("the correlation id is wrong")),
+        });
+        let bytes = bytes.map_err(|error| self.describe(&error))?;
+        // A SASL listener responds to ApiVersions before the login.
+        self.is_established |= api != ApiKey::ApiVersions;
+        Ok(Frame { bytes, api, version })
+    }
+
+    fn describe(&self, error: &io::Error) -> AdminError {
+        let (address, is_tls) = (&self.address, error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()));
+        if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) {
+            let remedy = "check that it and a majority of the controllers are running, or raise --timeout";
+            return AdminError::new(
+                ErrorKind::Timeout,
+                format!("The broker at {address} did not respond in time; {remedy}"),
+            );
+        }
+        let reason = match error.kind() {
+            io::ErrorKind::UnexpectedEof => "the broker closed the connection".to_owned(),
+            _ => describe_io_error(error),
+        };
+        let kind = if is_tls { ErrorKind::Unauthenticated } else { ErrorKind::Unreachable };
+        let error = AdminError::new(kind, format!("No valid Kafka response from the broker at {address}: {reason}"));
+        if self.is_established { error } else { error.and("If the listener uses TLS or SASL, check --command-config") }
+    }
+
+    /// Returns true if the broker has served a request other than ApiVersions on this connection.
+    pub(super) fn is_established(&self) -> bool {
+        self.is_established
+    }
+}
+
+/// Returns bytes from the system's secure random number generator.
+pub(super) fn random_bytes<const N: usize>() -> AdminResult<[u8; N]> {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes)
+        .map_err(|_| AdminError::new(ErrorKind::Other, "The system random number generator failed"))?;
+    Ok(bytes)
+}
+
+fn connect(address: &str, deadline: Instant) -> io::Result<TcpStream> {
+    let mut result = Err(io::Error::other("the host name resolves to no address"));
+    for address in address.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, time_left(deadline)?.min(CONNECT_TIMEOUT)));
+    }
+    let stream = result?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> io::Result<Bytes> {
+    stream.write_all(request)?;
+    stream.flush()?;
+    let (mut arrived, mut buffer) = (BytesMut::new(), vec![0; 64 << 10]);
+    loop {
+        if let Some(frame) = next_frame(&mut arrived, MAX_RESPONSE_BYTES).map_err(io::Error::other)? {
+            return Ok(frame);
+        }
+        match stream.read(&mut buffer) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(read) => arrived.extend_from_slice(&buffer[..read]),
+            // A read with a timeout is not restarted after the process was suspended.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! The errors of the admin client.
+
+use engine::protocol::{ApiKey, ErrorCode};
+use serde::{Serialize, Serializer};
+
+pub(crate) type AdminResult<T> = Result<T, AdminError>;
+
+/// The class of a failure. Each class corresponds to one HTTP status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ErrorKind {
+    /// No connection could be made, or it broke before the response.
+    Unreachable,
+    /// The broker or the controller quorum did not respond in time.
+    Timeout,
+    /// A leader, a coordinator or enough replicas are missing for now.
+    Unavailable,
+    /// The TLS handshake or the SASL login failed.
+    Unauthenticated,
+    /// An ACL is missing.
+    Denied,
+    NotFound,
+    AlreadyExists,
+    /// The request is valid, but not in the current state. For example, the group still has members.
+    Conflict,
+    Invalid,
+    /// The broker is too old, is not Corelog, or has the feature disabled.
+    Unsupported,
+    Other,
+}
+
+/// A failed operation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct AdminError {
+    pub kind: ErrorKind,
+    /// The broker's error code, if the error comes from a response. Serialized as Kafka's name for it.
+    #[serde(serialize_with = "code_name")]
+    pub code: Option<ErrorCode>,
+    /// Whole sentences for the operator, with the remedy if one is known. Parts of it come from the cluster.
+    pub message: String,
+    /// True if a change was sent and its outcome is unknown.
+    pub may_have_changed: bool,
+}
+
+fn code_name<S: Serializer>(code: &Option<ErrorCode>, serializer: S) -> Result<S::Ok, S::Error> {
+    code.map(ErrorCode::name).serialize(serializer)
+}
+
+impl From<AdminError> for String {
+    fn from(error: AdminError) -> String {
+        error.message
+    }
+}
+
+impl AdminError {
+    /// Creates an error. A missing full stop is added to `message`.
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> AdminError {
+        AdminError { kind, code: None, message: sentence(message.into()), may_have_changed: false }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> AdminError {
+        AdminError::new(ErrorKind::Invalid, message)
+    }
+
+    /// Creates the error for a broker's error code. Without `message`, the code is described.
+    pub(crate) fn from_code(code: ErrorCode, message: Option<&str>) -> AdminError {
+        let message = message.filter(|message| !message.is_empty()).map_or_else(|| describe(code), str::to_owned);
+        AdminError { code: Some(code), ..AdminError::new(kind_of(code), message) }
+    }
+
+    /// Appends a sentence, such as a remedy.
+    pub(crate) fn and(self, text: impl AsRef<str>) -> AdminError {
+        AdminError { message: sentence(format!("{} {}", self.message, text.as_ref())), ..self }
+    }
+
+    /// Puts `subject` and a colon before the message.
+    pub(crate) fn about(self, subject: impl std::fmt::Display) -> AdminError {
+        AdminError { message: format!("{subject}: {}", self.message), ..self }
+    }
+
+    /// Returns true if the same request may succeed soon, possibly on another broker.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unreachable | ErrorKind::Unavailable)
+    }
+
+    /// Marks the outcome of a change as unknown, and says so unless the broker's message does.
+    pub(crate) fn with_unknown_outcome(self) -> AdminError {
+        let is_stated = self.may_have_changed || self.message.contains(BROKER_UNKNOWN_OUTCOME);
+        let error =
+            if is_stated { self } else { self.and("The change may have been made; check before you repeat it") };
+        AdminError { may_have_changed: true, ..error }
+    }
+
+    /// Removes a broker's warning about an unknown outcome from the error of a request that changes nothing.
+    pub(super) fn without_unknown_outcome(self) -> AdminError {
+        AdminError { message: self.message.replace(BROKER_UNKNOWN_OUTCOME, "").trim_end().to_owned(), ..self }
+    }
+
+    /// Replaces the message of an authorization failure with one that names the missing ACL, unless it has one.
+    pub(super) fn with_missing_acl(self, api: ApiKey, name: Option<&str>) -> AdminError {
+        let (resource, flag) = match self.code {
+            _ if self.message.contains(DENIED) => return self,
+            Some(ErrorCode::TopicAuthorizationFailed) => ("topic", "--topic"),
+            Some(ErrorCode::GroupAuthorizationFailed) => ("group", "--group"),
+            Some(ErrorCode::TransactionalIdAuthorizationFailed) => ("transactional id", "--transactional-id"),
+            Some(ErrorCode::ClusterAuthorizationFailed) => ("cluster", "--cluster"),
+            _ => return self,
+        };
+        let (resource, flag) = match name {
+            _ if resource == "cluster" => ("the cluster".to_owned(), flag.to_owned()),
+            Some(name) => (format!("the {resource} {name}"), format!("{flag} {name}")),
+            None => (format!("the {resource}"), format!("{flag} NAME")),
+        };
+        let (operation, argument) = required_operation(api);
+        let message = format!(
+            "{DENIED} this needs {operation} on {resource}. An administrator can allow it with `corelog acl set --user \
+             NAME --operation {argument} {flag}`."
+        );
+        AdminError { message, ..self }
+    }
+}
+
+const DENIED: &str = "Permission denied:";
+/// The sentence that a Corelog broker adds when a request to the controller times out.
+const BROKER_UNKNOWN_OUTCOME: &str = "The change may still take effect.";
+
+fn sentence(mut text: String) -> String {
+    text.truncate(text.trim_end().len());
+    if !text.ends_with(['.', '?']) {
+        text.push('.');
+    }
+    text
+}
+
+/// Converts the error fields of a response.
+pub(crate) fn check_error(code: i16, message: Option<&str>) -> AdminResult<()> {
+    match ErrorCode::from_code(code) {
+        Some(ErrorCode::None) => Ok(()),
+        Some(code) => Err(AdminError::from_code(code, message)),
+        None => Err(AdminError::new(
+            ErrorKind::Other,
+            message.map_or_else(|| format!("The broker returned the unknown error {code}"), str::to_owned),
+        )),
+    }
+}
+
+/// Converts the error fields of one topic, group or other resource in a response of `api`. An authorization failure
+/// names the ACL that is missing on the resource `name`.
+pub(crate) fn check_resource(api: ApiKey, name: &str, code: i16, message: Option<&str>) -> AdminResult<()> {
+    check_error(code, message).map_err(|error| error.with_missing_acl(api, Some(name)))
+}
+
+/// Returns " Did you mean X?" for the candidate that is closest to a misspelled `name`, or an empty string.
+pub(crate) fn did_you_mean<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
+    let (wanted, max_distance) = (name.to_lowercase(), (name.len() / 3).clamp(1, 3));
+    let distances = candidates.into_iter().filter(|it| *it != name && it.len().abs_diff(name.len()) <= max_distance);
+    let closest = distances.map(|it| (strsim::osa_distance(&wanted, &it.to_lowercase()), it)).min();
+    closest
+        .filter(|(distance, _)| *distance <= max_distance)
+        .map_or(String::new(), |(_, it)| format!(" Did you mean {it}?"))
+}
+
+/// Returns the ACL operation that `api` needs, by Kafka's name and as an argument of `corelog acl`.
+fn required_operation(api: ApiKey) -> (&'static str, &'static str) {
+    use ApiKey as A;
+    match api {
+        A::Produce => ("Write", "write"),
+        A::InitProducerId => ("IdempotentWrite", "idempotent-write"),
+        A::Fetch | A::OffsetCommit | A::DescribeProducers | A::AlterShareGroupOffsets => ("Read", "read"),
+        A::CreateTopics => ("Create", "create"),
+        A::DeleteTopics | A::DeleteRecords | A::DeleteGroups | A::OffsetDelete => ("Delete", "delete"),
+        A::DescribeConfigs | A::DescribeClientQuotas | A::ListConfigResources => {
+            ("DescribeConfigs", "describe-configs")
+        }
+        A::IncrementalAlterConfigs | A::AlterClientQuotas => ("AlterConfigs", "alter-configs"),
+        A::Metadata | A::ListOffsets | A::FindCoordinator | A::OffsetFetch => ("Describe", "describe"),
+        _ if api.name().contains("Describe") || api.name().starts_with("List") => ("Describe", "describe"),
+        _ => ("Alter", "alter"),
+    }
+}
+
+fn kind_of(code: ErrorCode) -> ErrorKind {
+    use ErrorCode as E;
+    match code {
+        E::RequestTimedOut => ErrorKind::Timeout,
+        E::SaslAuthenticationFailed | E::UnsupportedSaslMechanism | E::IllegalSaslState => ErrorKind::Unauthenticated,
+        E::TopicAuthorizationFailed
+        | E::GroupAuthorizationFailed
+        | E::ClusterAuthorizationFailed
+        | E::TransactionalIdAuthorizationFailed
+        | E::DelegationTokenAuthorizationFailed => ErrorKind::Denied,
+        E::UnknownTopicOrPartition
+        | E::UnknownTopicId
+        | E::GroupIdNotFound
+        | E::TransactionalIdNotFound
+        | E::ResourceNotFound
+        | E::LogDirNotFound
+        | E::BrokerIdNotRegistered
+        | E::ControllerIdNotRegistered
+        | E::VoterNotFound => ErrorKind::NotFound,
+        E::TopicAlreadyExists | E::DuplicateVoter => ErrorKind::AlreadyExists,
+        E::NonEmptyGroup
+        | E::GroupSubscribedToTopic
+        | E::UnknownMemberId
+        | E::RebalanceInProgress
+        | E::ReassignmentInProgress
+        | E::NoReassignmentInProgress
+        | E::ElectionNotNeeded
+        | E::InvalidProducerEpoch
+        | E::OutOfOrderSequenceNumber
+        | E::ProducerFenced => ErrorKind::Conflict,
+        E::UnsupportedVersion | E::SecurityDisabled | E::TopicDeletionDisabled => ErrorKind::Unsupported,
+        E::OffsetOutOfRange
+        | E::CorruptMessage
+        | E::MessageTooLarge
+        | E::RecordListTooLarge
+        | E::PolicyViolation
+        | E::DuplicateResource
+        | E::UnacceptableCredential => ErrorKind::Invalid,
+        _ if code.retriable() => ErrorKind::Unavailable,
+        _ if code.name().starts_with("INVALID_") => ErrorKind::Invalid,
+        _ => ErrorKind::Other,
+    }
+}
+
+fn describe(code: ErrorCode) -> String {
+    use ErrorCode as E;
+    let text = match code {
+        E::RequestTimedOut => "The request timed out in the cluster; run `corelog cluster status`",
+        E::LeaderNotAvailable => "The partition has no leader; run `corelog cluster status`",
+        E::NotLeaderOrFollower => "The partition's leader is changing; try again",
+        E::NotEnoughReplicas | E::NotEnoughReplicasAfterAppend => {
+            "Fewer replicas than min.insync.replicas are in sync; run `corelog cluster status`"
+        }
+        E::CoordinatorNotAvailable | E::NotCoordinator | E::CoordinatorLoadInProgress => {
+            "The coordinator is not available; run `corelog cluster status`"
+        }
+        E::UnknownTopicOrPartition | E::UnknownTopicId => "The topic or partition does not exist",
+        E::OffsetOutOfRange => "The offset is outside the partition's log",
+        E::MessageTooLarge => "The record batch is larger than the topic's max.message.bytes",
+        E::UnsupportedSaslMechanism => "The listener does not offer this sasl.mechanism; check --command-config",
+        E::IllegalSaslState => "The listener does not use SASL; check security.protocol in --command-config",
+        _ => "The broker returned an error",
+    };
+    format!("{text} ({})", code.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_names_the_missing_acl_once() {
+        let error = check_resource(ApiKey::DeleteTopics, "orders", 29, Some("Authorization failed.")).unwrap_err();
+        let error = error.with_missing_acl(ApiKey::Metadata, None);
+        assert_eq!(error.kind, ErrorKind::Denied);
+        assert!(error.message.contains("needs Delete on the topic orders"), "{error}");
+    }
+
+    #[test]
+    fn only_close_names_are_suggested() {
+        assert_eq!(did_you_mean("Odrers", ["payments", "orders"]), " Did you mean orders?");
+        assert_eq!(did_you_mean("users", ["payments", "orders"]), "");
+    }
+}

@@ -1,0 +1,211 @@
+//! The brokers, topics and reassignments of a cluster.
+
+use std::fmt;
+
+use engine::metadata::brokers::address;
+use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
+use engine::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
+use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
+use engine::protocol::{ApiKey, ErrorCode, Uuid};
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::client::{AdminClient, METADATA_VERSIONS, Target};
+use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource, did_you_mean};
+
+/// A partition of a topic. It is displayed as `topic-index`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct TopicPartition {
+    pub topic: String,
+    pub partition: i32,
+}
+
+impl TopicPartition {
+    pub(crate) fn new(topic: impl Into<String>, partition: i32) -> TopicPartition {
+        TopicPartition { topic: topic.into(), partition }
+    }
+
+    /// Splits sorted partitions into one slice per topic, as most requests list them.
+    pub(crate) fn by_topic(sorted: &[TopicPartition]) -> impl Iterator<Item = (&str, &[TopicPartition])> {
+        sorted.chunk_by(|a, b| a.topic == b.topic).map(|partitions| (partitions[0].topic.as_str(), partitions))
+    }
+}
+
+impl fmt::Display for TopicPartition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.topic, self.partition)
+    }
+}
+
+/// The cluster's id and its registered brokers, sorted by id.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct ClusterInfo {
+    pub cluster_id: String,
+    pub brokers: Vec<BrokerInfo>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct BrokerInfo {
+    pub id: i32,
+    /// The advertised `HOST:PORT` of the listener that the client uses.
+    pub address: String,
+    pub rack: Option<String>,
+    /// True if the controller considers the broker down. Kafka before 4.0 omits such brokers.
+    pub is_fenced: bool,
+}
+
+impl ClusterInfo {
+    /// Returns the ids of the brokers that are not fenced.
+    pub(crate) fn live_brokers(&self) -> Vec<i32> {
+        self.brokers.iter().filter(|broker| !broker.is_fenced).map(|broker| broker.id).collect()
+    }
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct TopicInfo {
+    pub name: String,
+    #[serde(serialize_with = "as_text")]
+    pub id: Uuid,
+    pub is_internal: bool,
+    /// Sorted by index.
+    pub partitions: Vec<PartitionInfo>,
+}
+
+/// Serializes a value as the string that it displays.
+pub(crate) fn as_text<S: Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct PartitionInfo {
+    pub partition: i32,
+    pub leader: Option<i32>,
+    pub leader_epoch: i32,
+    /// The preferred leader comes first.
+    pub replicas: Vec<i32>,
+    pub isr: Vec<i32>,
+    pub offline_replicas: Vec<i32>,
+}
+
+impl TopicInfo {
+    /// Returns the partition with `index`, or [`ErrorKind::NotFound`].
+    pub(crate) fn partition(&self, index: i32) -> AdminResult<&PartitionInfo> {
+        let found = self.partitions.binary_search_by_key(&index, |it| it.partition);
+        found.map(|at| &self.partitions[at]).map_err(|_| {
+            let (name, last) = (&self.name, self.partitions.len().saturating_sub(1));
+            AdminError::new(ErrorKind::NotFound, format!("Topic {name} has no partition {index}; its last is {last}"))
+        })
+    }
+
+    pub(crate) fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        self.partitions.iter().map(|it| TopicPartition::new(&self.name, it.partition))
+    }
+
+    fn from_response(topic: MetadataResponseTopic<'_>) -> (String, AdminResult<TopicInfo>) {
+        let name = topic.name.as_deref().unwrap_or_default().to_owned();
+        let partitions = topic.partitions.into_iter().map(|it| PartitionInfo {
+            partition: it.partition_index,
+            leader: Some(it.leader_id).filter(|id| *id >= 0),
+            leader_epoch: it.leader_epoch,
+            replicas: it.replica_nodes,
+            isr: it.isr_nodes,
+            offline_replicas: it.offline_replicas,
+        });
+        let mut partitions = Vec::from_iter(partitions);
+        partitions.sort_by_key(|it| it.partition);
+        let message = match ErrorCode::from_code(topic.error_code) {
+            Some(ErrorCode::UnknownTopicOrPartition) => Some(format!("Topic {name} does not exist")),
+            Some(ErrorCode::InvalidTopicException) => Some(format!("\"{name}\" is not a valid topic name")),
+            _ => None,
+        };
+        let info = TopicInfo { name: name.clone(), id: topic.topic_id, is_internal: topic.is_internal, partitions };
+        let checked = check_resource(ApiKey::Metadata, &name, topic.error_code, message.as_deref());
+        (name, checked.map(|()| info))
+    }
+}
+
+/// A partition whose replicas are being changed.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Reassignment {
+    pub topic: String,
+    pub partition: i32,
+    /// The current replicas, including those that are being added and removed.
+    pub replicas: Vec<i32>,
+    pub adding: Vec<i32>,
+    pub removing: Vec<i32>,
+}
+
+type Topics = std::collections::BTreeMap<String, AdminResult<TopicInfo>>;
+
+impl AdminClient {
+    /// Describes the cluster. This needs no permission and no active controller.
+    pub(crate) fn cluster(&self) -> AdminResult<ClusterInfo> {
+        let request = DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() };
+        self.read(Target::Any, &request, 0..=2, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
+            response.brokers.iter().for_each(|it| self.learn_address(it.broker_id, &it.host, it.port));
+            let brokers = response.brokers.iter().map(|it| BrokerInfo {
+                id: it.broker_id,
+                address: address(&it.host, it.port),
+                rack: it.rack.as_deref().map(str::to_owned),
+                is_fenced: it.is_fenced,
+            });
+            let mut brokers = Vec::from_iter(brokers);
+            brokers.sort_by_key(|broker| broker.id);
+            Ok(ClusterInfo { cluster_id: response.cluster_id.to_string(), brokers })
+        })
+    }
+
+    /// Returns all topics that the client may describe, including internal ones, sorted by name.
+    pub(crate) fn topics(&self) -> AdminResult<Vec<TopicInfo>> {
+        Ok(self.metadata(None)?.into_values().flatten().collect())
+    }
+
+    /// Returns one topic. If it does not exist, the error suggests a similar name.
+    pub(crate) fn topic(&self, name: &str) -> AdminResult<TopicInfo> {
+        let missing = || AdminError::from_code(ErrorCode::UnknownTopicOrPartition, None);
+        self.find_topics(&[name])?.remove(name).unwrap_or_else(|| Err(missing())).map_err(|error| {
+            if error.kind != ErrorKind::NotFound {
+                return error;
+            }
+            let topics = self.topics().unwrap_or_default();
+            match did_you_mean(name, topics.iter().map(|topic| topic.name.as_str())).trim_start() {
+                "" => error.and("Run `corelog topic list` to see the topics"),
+                suggestion => error.and(suggestion),
+            }
+        })
+    }
+
+    /// Returns each of the named topics, or the reason why it cannot be described. No topic is created.
+    pub(crate) fn find_topics(&self, names: &[&str]) -> AdminResult<Topics> {
+        let topic = |name: &&str| MetadataRequestTopic { name: Some((*name).to_owned().into()), ..Default::default() };
+        self.metadata(Some(names.iter().map(topic).collect()))
+    }
+
+    fn metadata(&self, topics: Option<Vec<MetadataRequestTopic<'_>>>) -> AdminResult<Topics> {
+        let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        self.read(Target::Any, &request, METADATA_VERSIONS, |response| {
+            response.brokers.iter().for_each(|it| self.learn_address(it.node_id, &it.host, it.port));
+            Ok(response.topics.into_iter().map(TopicInfo::from_response).collect())
+        })
+    }
+
+    /// Returns the reassignments in progress, sorted by topic and partition.
+    pub(crate) fn reassignments(&self) -> AdminResult<Vec<Reassignment>> {
+        let request = ListPartitionReassignmentsRequest { timeout_ms: self.timeout_ms(), topics: None };
+        self.read(Target::Any, &request, 0..=0, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
+            let mut all = Vec::new();
+            for topic in response.topics {
+                all.extend(topic.partitions.into_iter().map(|it| Reassignment {
+                    topic: topic.name.to_string(),
+                    partition: it.partition_index,
+                    replicas: it.replicas,
+                    adding: it.adding_replicas,
+                    removing: it.removing_replicas,
+                }));
+            }
+            all.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+            Ok(all)
+        })
+    }
+}

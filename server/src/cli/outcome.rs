@@ -1,0 +1,66 @@
+//! How a command ends: its exit status and its error message.
+
+use std::process::ExitCode;
+
+use super::output;
+use crate::admin::AdminError;
+
+const FAILED: u8 = 1;
+/// The exit status for wrong arguments, which clap also uses.
+const USAGE: u8 = 2;
+/// The exit status for a cluster that responds but is not healthy.
+const UNHEALTHY: u8 = 3;
+
+/// The result of a command.
+pub(super) type Outcome = Result<ExitCode, Failure>;
+
+pub(super) const SUCCESS: Outcome = Ok(ExitCode::SUCCESS);
+
+/// Returns success, or the exit status 3.
+pub(super) fn health(is_healthy: bool) -> Outcome {
+    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::from(UNHEALTHY) })
+}
+
+/// A failed command. Strings and admin errors convert to it, with the exit status 1.
+#[derive(Debug)]
+pub(super) struct Failure {
+    message: String,
+    status: u8,
+}
+
+impl Failure {
+    /// Creates a failure with the exit status 2.
+    pub(super) fn usage(message: impl Into<String>) -> Failure {
+        Failure { message: message.into(), status: USAGE }
+    }
+
+    /// Prints the message on stderr, and returns the exit status.
+    pub(super) fn report(&self) -> ExitCode {
+        output::note(&format!("corelog: {}", with_period(&self.message)));
+        ExitCode::from(self.status)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Failure {
+        Failure { message, status: FAILED }
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(message: &str) -> Failure {
+        message.to_owned().into()
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Failure {
+        error.message.into()
+    }
+}
+
+/// Returns `text` as a sentence that ends with a full stop or a question mark.
+pub fn with_period(text: &str) -> String {
+    let text = text.trim();
+    if text.ends_with(['.', '?']) { text.to_owned() } else { format!("{text}.") }
+}

@@ -1,0 +1,168 @@
+//! Tables, JSON and numbers for the terminal.
+//!
+//! Names and messages from a cluster are untrusted. Every function here that prints text escapes control characters, so
+//! that such text cannot send commands to the terminal. A closed pipe is ignored, so that a command still completes its
+//! change and reports its exit status.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::time::{Duration, UNIX_EPOCH};
+
+use comfy_table::{Table, presets};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+
+/// Prints lines on stdout. Empty text prints nothing.
+pub(super) fn print(text: &str) {
+    if !text.is_empty() {
+        writeln!(io::stdout(), "{}", escape_lines(text)).ok();
+    }
+}
+
+/// Prints one JSON document on one line of stdout.
+pub(super) fn print_json(value: &impl Serialize) {
+    writeln!(io::stdout(), "{}", json(value)).ok();
+}
+
+/// Returns `value` as one line of JSON, in which all control characters are escaped.
+pub(super) fn json(value: &impl Serialize) -> String {
+    let text = serde_json::to_string(value).expect("the value is serializable as JSON");
+    replace_unprintable(&text, |c| Some(format!("\\u{:04x}", u32::from(c))))
+}
+
+/// Prints progress or a warning on stderr.
+pub(super) fn note(text: &str) {
+    writeln!(io::stderr(), "{}", escape_lines(text)).ok();
+}
+
+/// Prints a question on stderr, and leaves the cursor after it.
+pub(super) fn prompt(question: &str) {
+    write!(io::stderr(), "{} ", escape_lines(question)).ok();
+}
+
+/// Escapes all control characters, including line breaks, and the characters that change the direction of text.
+pub(super) fn escape(text: &str) -> String {
+    replace_unprintable(text, |c| Some(c.escape_default().to_string()))
+}
+
+fn escape_lines(text: &str) -> String {
+    replace_unprintable(text, |c| (c != '\n').then(|| c.escape_default().to_string()))
+}
+
+fn replace_unprintable(text: &str, replacement: impl Fn(char) -> Option<String>) -> String {
+    let is_unprintable = |c: &char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let mut printable = String::with_capacity(text.len());
+    for c in text.chars() {
+        match Some(c).filter(is_unprintable).and_then(&replacement) {
+            Some(escaped) => printable.push_str(&escaped),
+            None => printable.push(c),
+        }
+    }
+    printable
+}
+
+/// Returns a table without borders, with two spaces between its columns. The cells are escaped.
+pub(super) fn table<'a, R: IntoIterator<Item = String>>(
+    head: impl IntoIterator<Item = &'a str>,
+    rows: impl IntoIterator<Item = R>,
+) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(Vec::from_iter(head));
+    for row in rows {
+        table.add_row(row.into_iter().map(|cell| escape(&cell)).collect::<Vec<_>>());
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.trim_fmt()
+}
+
+/// Returns the value, or `-` if it is unknown.
+pub(super) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+/// Returns the items separated by commas, such as `0,1,2`, or `-` if there are none.
+pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "-".to_owned() } else { items.join(",") }
+}
+
+/// Returns an integer with thousands separators, such as `48,210`.
+pub(super) fn number(value: impl Display) -> String {
+    let text = value.to_string();
+    let (sign, digits) = text.split_at(usize::from(text.starts_with('-')));
+    let groups: Vec<_> = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
+    format!("{sign}{}", groups.join(","))
+}
+
+/// Returns a count with its noun, such as `1 partition` or `1,200 partitions`.
+pub(super) fn count(value: impl Display, noun: &str) -> String {
+    let value = number(value);
+    format!("{value} {noun}{}", if value == "1" { "" } else { "s" })
+}
+
+/// Returns a size in binary units, such as `512 B`, `1.5 MiB` or `212 GiB`. A negative size counts as 0.
+pub(super) fn size(bytes: impl TryInto<u64>) -> String {
+    let (mut value, mut unit) = (bytes.try_into().unwrap_or(0) as f64, "B");
+    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
+        if value >= 1024.0 {
+            (value, unit) = (value / 1024.0, larger);
+        }
+    }
+    let digits = if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.1}") };
+    format!("{} {unit}", digits.trim_end_matches(".0"))
+}
+
+/// Returns a duration in at most two units, such as `250 ms`, `41 s`, `7 min`, `3 h 20 min` or `7 d`.
+pub(super) fn duration(duration: Duration) -> String {
+    let two = |large: u64, unit: &str, small: u64, small_unit: &str| match small {
+        0 => format!("{large} {unit}"),
+        _ => format!("{large} {unit} {small} {small_unit}"),
+    };
+    match duration.as_secs() {
+        0 if duration.as_millis() > 0 => format!("{} ms", duration.as_millis()),
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..3_600 => format!("{} min", seconds / 60),
+        seconds @ 3_600..86_400 => two(seconds / 3_600, "h", seconds / 60 % 60, "min"),
+        seconds => two(seconds / 86_400, "d", seconds / 3_600 % 24, "h"),
+    }
+}
+
+/// Returns milliseconds since the Unix epoch in RFC 3339 form, or as a number if they are outside its range.
+pub(super) fn timestamp(ms: i64) -> String {
+    const YEAR_10000_MS: i64 = 253_402_300_800_000;
+    match ms {
+        0..YEAR_10000_MS => humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms as u64)).to_string(),
+        _ => ms.to_string(),
+    }
+}
+
+/// Returns a progress bar on stderr, which is drawn only in a terminal. `amounts` is the template of the text after the
+/// bar.
+pub(super) fn progress(message: &'static str, length: u64, amounts: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {amounts}, {{eta}} left"));
+    ProgressBar::new(length).with_style(style.expect("the template is valid")).with_message(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn untrusted_text_cannot_control_the_terminal() {
+        let name = "a\x1b[2J\n\u{9b}\u{202e}\u{e9}";
+        assert_eq!(table(["A", "B"], [[name.to_owned(), "1".to_owned()]]).lines().count(), 2);
+        assert_eq!(escape(name), "a\\u{1b}[2J\\n\\u{9b}\\u{202e}\u{e9}");
+        assert_eq!(json(&name), "\"a\\u001b[2J\\n\\u009b\\u202e\u{e9}\"");
+    }
+
+    #[test]
+    fn numbers_are_readable() {
+        assert_eq!([0, 999, 48_210, -123_456].map(number), ["0", "999", "48,210", "-123,456"]);
+        assert_eq!([-1, 100, 1_536, 212_i64 << 30].map(size), ["0 B", "100 B", "1.5 KiB", "212 GiB"]);
+        let durations = [0, 250, 41_000, 420_000, 12_000_000, 604_800_000].map(Duration::from_millis);
+        assert_eq!(durations.map(duration), ["0 s", "250 ms", "41 s", "7 min", "3 h 20 min", "7 d"]);
+        assert_eq!([0, i64::MAX].map(timestamp), ["1970-01-01T00:00:00.000Z", "9223372036854775807"]);
+    }
+}

@@ -9,7 +9,7 @@
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
-#   BROKER         existing broker binary for power-cut and large-machines (a new release build)
+#   BROKER         existing broker binary for flink, burrow, power-cut and large-machines (a new release build)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -17,7 +17,7 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds large-failover fuzz faults kill9
-  kill-streams rolling power-cut large-machines many-cpus log-cleanup deploy soak)
+  kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -61,6 +61,8 @@ step_faults() {
 }
 step_kill9() { build_release; scripts/chaos/kill9.sh; }
 step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; }
+step_flink() { scripts/chaos/flink.sh; }
+step_burrow() { scripts/chaos/burrow.sh; }
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
 step_power_cut() {
   local failed=0

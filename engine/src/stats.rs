@@ -4,12 +4,15 @@
 //! value is read atomically, but a set of values is not a consistent snapshot. Metric names and output formats are left
 //! to the exporter. A core reaches its metrics through [`crate::io::Io::stats`].
 
+pub mod limits;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::memory::Class;
+use limits::LimitTable;
 
 /// A monotonic counter with a single writer thread.
 #[derive(Debug, Default)]
@@ -445,6 +448,8 @@ pub struct CoreStats {
     pub memory: [Gauge; Class::ALL.len()],
     /// The number of acknowledged records that are not durable yet. Always 0 unless `durability=relaxed`.
     pub acknowledged_not_durable: Gauge,
+    /// Use and capacity of the limits on state that clients accumulate.
+    pub limits: LimitTable,
 }
 
 impl Default for CoreStats {
@@ -468,6 +473,7 @@ impl Default for CoreStats {
             waiting: Gauge::default(),
             memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),
+            limits: LimitTable::default(),
         }
     }
 }

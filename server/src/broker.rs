@@ -77,6 +77,13 @@ pub struct SharedState {
     pub stats: Mutex<BTreeMap<usize, Arc<CoreStats>>>,
 }
 
+impl SharedState {
+    /// Returns the statistics of the cores that have started, in the order of their indexes.
+    pub fn core_stats(&self) -> Vec<Arc<CoreStats>> {
+        self.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
+    }
+}
+
 /// State shared by the connections and request handlers of one core.
 pub struct Broker {
     /// This core's handle to the storage and replication engine.
@@ -170,6 +177,7 @@ impl Broker {
         let authorizer = Authorizer::new(&values).map(Arc::new);
         let budget = core.memory_budget().clone();
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
+        let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
         Rc::new(Broker {
             authorization_cache: RefCell::default(),
             audit: config.security.audit.fork(),
@@ -177,7 +185,7 @@ impl Broker {
             remote_admin: RemoteAdmin::new(&core),
             core,
             config,
-            share_sessions: RefCell::new(ShareSessions::new(share_slots, budget)),
+            share_sessions,
             producer_ids: RefCell::new(0..0),
             limits: fixed,
             authorizer,

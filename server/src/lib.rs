@@ -41,6 +41,7 @@ pub mod handlers;
 pub mod host;
 pub mod http;
 pub mod large_requests;
+mod limit_monitor;
 pub mod limits;
 pub mod listener;
 pub mod logging;

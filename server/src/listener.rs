@@ -18,6 +18,7 @@ use engine::io::{Class, Instant, Listener, Stream};
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::quotas;
 use engine::node::Accepted;
+use engine::stats::limits::{Limit, Usage};
 
 use crate::broker::Broker;
 use crate::limits;
@@ -64,7 +65,7 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
     let mut limiter = ConnectionLimiter::new(&broker);
     let mut warnings = WarningThrottle::default();
     while !broker.is_stopping() {
-        wait_for_capacity(&broker, index, &mut warnings).await;
+        wait_for_capacity(&broker, index).await;
         let accepted = futures_lite::future::or(async { Some(listener.accept().await) }, async {
             broker.stopping.notified_since(0).await;
             None
@@ -118,6 +119,7 @@ impl ConnectionLimiter {
             >= broker.image().broker_values(broker.settings()).max_connections_from(ip)
         {
             broker.io().stats().connections.rejected.address.add(1);
+            broker.io().stats().limits[Limit::ConnectionsPerIp].count_reached(1);
             return None;
         }
         let limit = quotas::connection_rate(&broker.image().quotas, ip);
@@ -175,25 +177,38 @@ impl WarningThrottle {
     }
 }
 
-async fn wait_for_capacity(broker: &Broker, index: usize, warnings: &mut WarningThrottle) {
+/// Returns the use of the two connection limits that apply to listener number `index`: the node's and its own.
+fn connection_usage(broker: &Broker, index: usize) -> [Usage; 2] {
     let listener = &broker.config.security.listeners[index];
-    let listener_limit = || {
-        broker.image().broker_values(broker.settings()).listener_limit(listener.config.name(), "max.connections")
-            as usize
-    };
-    let full = || {
-        broker.config.shared.connections.load(Ordering::Relaxed) >= broker.max_connections()
-            || listener.connections.load(Ordering::Relaxed) >= listener_limit()
-    };
+    let own = broker.image().broker_values(broker.settings()).listener_limit(listener.config.name(), "max.connections");
+    [
+        Usage { used: broker.config.shared.connections.load(Ordering::Relaxed), capacity: broker.max_connections() },
+        Usage { used: listener.connections.load(Ordering::Relaxed), capacity: own as usize },
+    ]
+}
+
+/// Publishes the use of the fullest connection limit, and of the address with the most connections.
+pub(crate) fn sample_limits(broker: &Broker) {
+    let limits = &broker.io().stats().limits;
+    let all = (0..broker.config.security.listeners.len()).flat_map(|index| connection_usage(broker, index));
+    let fullest = all.reduce(|fullest, next| if next.ratio() > fullest.ratio() { next } else { fullest });
+    let Usage { used, capacity } = fullest.unwrap_or_default();
+    limits[Limit::Connections].sample(used, capacity);
+
+    let image = broker.image();
+    let values = image.broker_values(broker.settings());
+    let largest = addresses(broker).iter().map(|(ip, count)| (*count as usize, *ip)).max();
+    let capacity =
+        largest.map_or_else(|| values.number("max.connections.per.ip"), |(_, ip)| values.max_connections_from(ip));
+    let largest = largest.map(|(count, ip)| (count, ip.to_string()));
+    let largest = largest.as_ref().map(|(count, ip)| (*count, ip.as_str()));
+    limits[Limit::ConnectionsPerIp].sample_largest(largest, capacity as usize);
+}
+
+async fn wait_for_capacity(broker: &Broker, index: usize) {
+    let full = || connection_usage(broker, index).iter().any(|usage| usage.used >= usage.capacity);
     if full() {
-        let max = broker.max_connections().min(listener_limit());
-        warnings.warn(broker.io().now(), || {
-            format!(
-                "all {max} connections are in use; new clients wait until a connection closes. The limit is \
-                 max.connections, or lower if the broker has too few file descriptors or cores, or too little \
-                 memory"
-            )
-        });
+        broker.io().stats().limits[Limit::Connections].count_reached(1);
     }
     while full() && !broker.is_stopping() {
         broker.io().sleep(limits::ACCEPT_PAUSE).await;

@@ -20,6 +20,7 @@ use engine::metadata::configs::broker_configs::BrokerValues;
 use engine::metadata::quotas;
 use engine::node::Core;
 use engine::stats::CoreStats;
+use engine::stats::limits::Limit;
 
 use crate::client::Client;
 use crate::limits;
@@ -184,11 +185,19 @@ struct UsageMap<K, A> {
     entries: BTreeMap<K, (Instant, A)>,
     /// The map size at which the quota usage entries of idle clients are next removed.
     prune_at: usize,
+    pruned: Instant,
+    /// The number of active clients that were evicted since the last call of [`UsageMap::sample`].
+    evicted: u64,
 }
 
 impl<K, A> Default for UsageMap<K, A> {
     fn default() -> UsageMap<K, A> {
-        UsageMap { entries: BTreeMap::new(), prune_at: limits::QUOTA_PRUNE_THRESHOLD }
+        UsageMap {
+            entries: BTreeMap::new(),
+            prune_at: limits::QUOTA_PRUNE_THRESHOLD,
+            pruned: Instant::default(),
+            evicted: 0,
+        }
     }
 }
 
@@ -204,6 +213,15 @@ impl<K: Ord, A> UsageMap<K, A> {
         value
     }
 
+    /// Returns the number of recently active clients, and the number of evictions since the previous call.
+    fn sample(&mut self, eviction: Eviction) -> (usize, u64) {
+        if eviction.now.since(self.pruned) >= eviction.idle_after {
+            // Remove only idle clients.
+            self.prune(Eviction { max_entries: usize::MAX, ..eviction });
+        }
+        (self.entries.len(), std::mem::take(&mut self.evicted))
+    }
+
     fn prune(&mut self, Eviction { now, idle_after, max_entries }: Eviction) {
         let is_full = self.entries.len() >= max_entries;
         self.entries.retain(|_, (used, _)| now.since(*used) < idle_after);
@@ -213,7 +231,9 @@ impl<K: Ord, A> UsageMap<K, A> {
             let half = uses.len() / 2;
             let cutoff = *uses.select_nth_unstable(half).1;
             self.entries.retain(|_, (used, _)| *used > cutoff);
+            self.evicted += (uses.len() - self.entries.len()) as u64;
         }
+        self.pruned = now;
         self.prune_at = limits::QUOTA_PRUNE_THRESHOLD.max(2 * self.entries.len());
     }
 }
@@ -277,6 +297,16 @@ impl QuotaManager {
     /// requests.
     pub fn has_quotas(&self) -> bool {
         !self.core.image().quotas.is_empty()
+    }
+
+    /// Publishes the use of the node's fuller table of quota usage. Only one core may call this.
+    pub(crate) fn sample_limits(&self) {
+        let mut usage = self.usage();
+        let (rates, evicted_rates) = usage.rates.sample(self.eviction(self.windows));
+        let (buckets, evicted_buckets) = usage.buckets.sample(self.eviction(self.mutation_windows));
+        let stats = &self.stats().limits[Limit::QuotaClients];
+        stats.sample(rates.max(buckets), self.max_entries);
+        stats.count_reached(evicted_rates + evicted_buckets);
     }
 
     fn effective_quota(&self, client: &Client, client_id: &str, kind: QuotaType) -> Option<EffectiveQuota> {

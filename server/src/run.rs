@@ -17,6 +17,7 @@ use futures_lite::future;
 
 use crate::broker::{Broker, BrokerConfig, SharedState};
 use crate::connection::{self, Connections};
+use crate::limit_monitor::LimitMonitor;
 use crate::security::reload;
 use crate::security::scope::CENTURY;
 use crate::{handlers, limits, listener};
@@ -245,12 +246,20 @@ fn start_heartbeat(io: &Io, shared: &SharedState) {
     });
 }
 
-/// Task that periodically updates this core's gauges.
+/// Task that periodically updates this core's gauges. On core 0, it also samples the limits of the whole node, and logs
+/// the limits that are nearly or completely used up on any core.
 async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
+    let mut monitor = (broker.io().core() == 0).then(LimitMonitor::default);
     loop {
         broker.core.publish_stats();
         stats.connections.open.set(connections.count() as i64);
+        broker.share_sessions.borrow().sample_limits();
+        if let Some(monitor) = &mut monitor {
+            broker.quotas.sample_limits();
+            listener::sample_limits(&broker);
+            monitor.check(broker.io().now(), &broker.config.shared.core_stats());
+        }
         broker.io().sleep(limits::HEARTBEAT_INTERVAL).await;
     }
 }

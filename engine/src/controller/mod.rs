@@ -37,9 +37,11 @@ pub use request::{
 };
 
 use crate::io::YieldBudget;
+use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::image::ApplyError;
 use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::stats::limits::{Limit, LimitTable};
 use crate::version::Version;
 use entry_space::EntrySpace;
 use isr::ElrUpdate;
@@ -54,6 +56,8 @@ pub(crate) struct Context<'a> {
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
     space: EntrySpace,
+    /// See [`Decision::reached_limit`].
+    reached_limit: Option<Limit>,
     /// Tracks the CPU work done for this request, so that a very large request regularly yields to other tasks on the
     /// same thread.
     yield_budget: &'a YieldBudget,
@@ -74,6 +78,18 @@ impl MetadataLimits {
     /// No limits.
     pub const NONE: MetadataLimits =
         MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX, entry_bytes: usize::MAX };
+
+    /// Returns the part of `setting_bytes` that configs may fill. The rest is reserved for ACLs, quotas and
+    /// credentials.
+    fn config_bytes(self) -> usize {
+        self.setting_bytes - self.setting_bytes / 4
+    }
+
+    /// Publishes how much of these limits `image` uses. The capacities exclude the reserves.
+    pub(crate) fn sample(self, image: &MetadataImage, limits: &LimitTable) {
+        limits[Limit::Partitions].sample(image.partition_count, self.partitions.saturating_sub(INTERNAL_PARTITIONS));
+        limits[Limit::SettingBytes].sample(image.setting_bytes, self.config_bytes());
+    }
 }
 
 /// Returns true if a change may take several metadata log entries. An older controller could not finish such a change.
@@ -91,6 +107,8 @@ pub struct Decision {
     /// A copy of the controller with `records` applied. The caller replaces its controller with this copy once the
     /// records are durable.
     pub after: Controller,
+    /// The limit that rejected the request or a part of it, if any. Only metrics use it.
+    pub reached_limit: Option<Limit>,
 }
 
 /// Holds the latest metadata image and handles the requests that change it. Clones are cheap and share unchanged data.
@@ -255,16 +273,19 @@ impl Controller {
             let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, or \
                  increase --memory.";
             let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
-            return Decision { records: Vec::new(), reply: Some(reply), after: self.clone() };
+            let reached_limit = Some(Limit::SettingBytes);
+            return Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit };
         }
-        let reply = (!context.space.has_overflowed()).then_some(reply);
+        let (reply, reached_limit) = ((!context.space.has_overflowed()).then_some(reply), context.reached_limit);
         match isr::update_elr_for_min_isr(&mut context, &after.image).await {
             ElrUpdate::With(records) => {
                 let after = after.with_records(&records);
                 context.records.extend(records);
-                Decision { records: context.records, reply, after }
+                Decision { records: context.records, reply, after, reached_limit }
             }
-            ElrUpdate::Before(records) => Decision { after: self.with_records(&records), records, reply: None },
+            ElrUpdate::Before(records) => {
+                Decision { after: self.with_records(&records), records, reply: None, reached_limit }
+            }
         }
     }
 
@@ -275,11 +296,13 @@ impl Controller {
     /// configs, an operator can still add an ACL to block that client.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
         use ControllerRequest as R;
-        let reserved = match request {
-            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => 0,
-            _ => self.limits.setting_bytes / 4,
+        let max_bytes = match request {
+            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => {
+                self.limits.setting_bytes
+            }
+            _ => self.limits.config_bytes(),
         };
-        after.image.setting_bytes <= (self.limits.setting_bytes - reserved).max(self.image.setting_bytes)
+        after.image.setting_bytes <= max_bytes.max(self.image.setting_bytes)
     }
 
     /// Returns a copy of the controller with `records` applied to its metadata image. The image keeps its metadata log
@@ -331,7 +354,17 @@ impl Controller {
         let (image, settings) = (&self.image, &self.settings);
         let brokers = image.brokers.keys().copied().collect();
         let space = EntrySpace::new(if may_split_changes(image) { self.limits.entry_bytes } else { usize::MAX });
-        Context { image, settings, brokers, limits: self.limits, random, records: Vec::new(), space, yield_budget }
+        Context {
+            image,
+            settings,
+            brokers,
+            limits: self.limits,
+            random,
+            records: Vec::new(),
+            space,
+            reached_limit: None,
+            yield_budget,
+        }
     }
 }
 

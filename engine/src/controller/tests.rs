@@ -47,7 +47,7 @@ impl Cluster {
             *rng = rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
             (*rng ^ (*rng >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9)
         };
-        let Decision { records, reply, after } =
+        let Decision { records, reply, after, .. } =
             block_on(self.controller.handle(&request, &mut random, &YieldBudget::default()));
         let decoded = MetadataRecord::decode_all(records::encode_all(&records));
         assert_eq!(decoded.as_ref(), Ok(&records), "records survive an encoding round trip");

@@ -7,6 +7,7 @@ use super::Context;
 use crate::metadata::records::MetadataRecord;
 use crate::metadata::tokens::{DelegationToken, Tokens};
 use crate::protocol::{ApiError, ErrorCode};
+use crate::stats::limits::Limit;
 
 /// The divisor that limits delegation tokens to half of the memory budget that they share with configs, ACLs, quotas
 /// and credentials.
@@ -32,6 +33,7 @@ pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &Delegati
     }
     let max_bytes = context.limits.setting_bytes / TOKEN_MEMORY_DIVISOR;
     if requester_bytes > max_bytes / REQUESTER_MEMORY_DIVISOR || bytes > max_bytes {
+        context.reached_limit = Some(Limit::SettingBytes);
         return Err(ApiError::new(ErrorCode::PolicyViolation, "There are too many delegation tokens."));
     }
     context.records.push(MetadataRecord::DelegationToken { id: id.to_owned(), token: Some(token.clone().into()) });

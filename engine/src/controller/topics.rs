@@ -18,6 +18,7 @@ use crate::metadata::min_isr::default_min_isr;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataRecord, is_internal, random_id};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::stats::limits::Limit;
 
 /// Maximum length of a topic name, as in Kafka's `Topic.java`. The name must fit in a directory name.
 pub const MAX_NAME_BYTES: usize = 249;
@@ -68,7 +69,7 @@ impl PartitionBudget {
 
     /// Deducts the new `partitions` of `topic` from the number that the request may still create. Fails with
     /// POLICY_VIOLATION if too few remain.
-    fn reserve(&mut self, topic: &str, partitions: usize) -> Result<(), ApiError> {
+    fn reserve(&mut self, context: &mut Context<'_>, topic: &str, partitions: usize) -> Result<(), ApiError> {
         let rejected = |reason: String| Err(ApiError::new(ErrorCode::PolicyViolation, reason));
         if partitions > self.in_request {
             return Err(too_many_partitions());
@@ -76,6 +77,7 @@ impl PartitionBudget {
         let reserved = if is_internal(topic) { 0 } else { INTERNAL_PARTITIONS };
         let in_memory = self.in_memory.saturating_sub(reserved);
         if partitions > in_memory {
+            context.reached_limit = Some(Limit::Partitions);
             return rejected(match self.controller_id {
                 None => {
                     format!("The broker has memory for {in_memory} more partitions. Increase --memory to create more.")
@@ -149,7 +151,7 @@ fn create_one(
     remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?;
     let replicas = placement::place_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
-    budget.reserve(&topic.name, replicas.len())?;
+    budget.reserve(context, &topic.name, replicas.len())?;
     let default_min = default_min_isr(replication_factor);
     // Until every node is upgraded, an override is the only way to make older nodes apply the default.
     if context.image.has_legacy_min_isr()
@@ -324,7 +326,7 @@ fn grow(
     }
     let topic = context.image.topics[&id].clone();
     let additional = additional_partitions(&topic, new)?;
-    budget.reserve(&new.name, additional)?;
+    budget.reserve(context, &new.name, additional)?;
     let replication_factor = topic.partitions[0].replicas.len();
     let replicas = match &new.assignments {
         Some(assignments) => {

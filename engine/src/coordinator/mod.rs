@@ -23,6 +23,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use bytes::Bytes;
 
 use crate::protocol::{DecodeError, ErrorCode, Uuid};
+use crate::stats::limits::Limit;
 use crate::version::Version;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
@@ -278,6 +279,8 @@ pub(crate) struct Step {
     pub producer: Option<Producer>,
     /// Replies to send once `records` and all earlier records are durable, each with the id of its request.
     pub replies: Vec<(Ticket, Reply)>,
+    /// The limit on a group's size that rejected the request, if any. Only metrics use it.
+    pub reached_limit: Option<Limit>,
     /// Transaction markers to write once `records` and all earlier records are durable. When the markers are durable
     /// too, the caller must call [`StateMachine::on_markers_written`].
     pub markers: Vec<Markers>,

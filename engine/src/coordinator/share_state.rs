@@ -229,6 +229,9 @@ impl ShareCoordinator {
 
     /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: ShareRequest) -> Step {
+        if self.states.get(&request.key).is_none() {
+            context.exclude_reserved_memory();
+        }
         if context.has_space && context.memory_left > MAX_SHARE_STATE_BYTES {
             return self.dispatch(context, ticket, request);
         }

@@ -23,6 +23,8 @@ use crate::io::Instant;
 use crate::limits::FETCH_SESSION_PARTITION_BYTES;
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::{ErrorCode, Uuid};
+use crate::stats::CoreStats;
+use crate::stats::limits::Limit;
 
 /// The session id that means "no session". It tells the client to keep sending full requests.
 pub(crate) const NO_SESSION: i32 = 0;
@@ -182,6 +184,7 @@ pub(crate) struct FetchSessions {
     /// - The existing session is older than this and has fewer partitions than the new one.
     eviction: Duration,
     sessions: BTreeMap<i32, Session>,
+    stats: Arc<CoreStats>,
 }
 
 struct Session {
@@ -209,8 +212,16 @@ struct CachedPartition {
 impl FetchSessions {
     /// Creates a cache of up to `slots` fetch sessions (`max.incremental.fetch.session.cache.slots`). The sessions must
     /// also fit in `memory`, the core's memory budget. `eviction` is how long a session is protected from eviction.
-    pub(crate) fn new(slots: usize, eviction: Duration, memory: MemoryBudget) -> FetchSessions {
-        FetchSessions { slots, memory, eviction, sessions: BTreeMap::new() }
+    pub(crate) fn new(slots: usize, eviction: Duration, memory: MemoryBudget, stats: Arc<CoreStats>) -> FetchSessions {
+        FetchSessions { slots, memory, eviction, sessions: BTreeMap::new(), stats }
+    }
+
+    /// Publishes the use of the cache. Idle sessions do not count, because any new session may replace them.
+    pub(crate) fn sample_limits(&self, now: Instant) {
+        let in_use = || self.sessions.values().filter(|session| now.since(session.last_used) <= self.eviction);
+        let bytes = in_use().map(|session| session.reservation.bytes()).sum();
+        self.stats.limits[Limit::FetchSessions].sample(in_use().count(), self.slots);
+        self.stats.limits[Limit::FetchSessionBytes].sample(bytes, self.memory.limit(Class::FetchSessions));
     }
 
     /// How many sessions are open.
@@ -271,6 +282,7 @@ impl FetchSessions {
         session.apply_request(request.requested, &request.forgotten);
         if changes && !session.try_resize_reservation(&self.memory) {
             // Drop the session. The client falls back to full requests.
+            self.stats.limits[Limit::FetchSessionBytes].count_reached(1);
             self.sessions.remove(&id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
@@ -327,7 +339,10 @@ impl FetchSessions {
             return NO_SESSION;
         }
         let bytes = fetch.requested.iter().map(|(key, _)| key.bytes()).sum();
-        let Some(reservation) = self.reserve(now, bytes) else { return NO_SESSION };
+        let Some(reservation) = self.reserve(now, bytes) else {
+            self.stats.limits[Limit::FetchSessionBytes].count_reached(1);
+            return NO_SESSION;
+        };
         let mut session = Session::new(now, principal.into(), by_id, reservation);
         for ((key, requested), results) in fetch.requested.iter().zip(results) {
             session.add(key.clone(), CachedPartition::from_result(*requested, results));
@@ -372,6 +387,10 @@ impl FetchSessions {
         }
         let by_use = self.sessions.iter().min_by_key(|(id, session)| (session.last_used, **id));
         let idle = by_use.filter(|(_, session)| now.since(session.last_used) > self.eviction);
+        // A cache without slots is disabled and not full.
+        if idle.is_none() && self.slots > 0 {
+            self.stats.limits[Limit::FetchSessions].count_reached(1);
+        }
         let old = || {
             let old = self.sessions.iter().filter(|(_, session)| now.since(session.created) > self.eviction);
             old.min_by_key(|(id, session)| (session.by_position.len(), **id))

@@ -18,7 +18,7 @@ impl Client {
     fn new(slots: usize) -> Client {
         let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
         Client {
-            sessions: FetchSessions::new(slots, Duration::from_secs(120), memory),
+            sessions: FetchSessions::new(slots, Duration::from_secs(120), memory, Arc::default()),
             principal: "User:a",
             by_id: true,
             drawn: 0,
@@ -193,7 +193,7 @@ fn epochs_wrap_to_one() {
 #[test]
 fn memory_limit_evicts_idle_sessions() {
     let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
-    let mut sessions = FetchSessions::new(1000, Duration::from_secs(120), memory.clone());
+    let mut sessions = FetchSessions::new(1000, Duration::from_secs(120), memory.clone(), Arc::default());
     let capacity = memory.limit(Class::FetchSessions) / FETCH_SESSION_PARTITION_BYTES;
     let at = |seconds: u64| Instant(seconds * 1_000_000_000);
     let wanted = |partitions: std::ops::Range<usize>| -> Vec<_> {

@@ -27,7 +27,7 @@ use crate::shard::{PublishedImage, Shard};
 
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
-use crate::controller::{ControllerReply, ControllerRequest};
+use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
 use crate::io::mailbox::Mailbox;
 use crate::io::{Class, DetachedStream, Io, Stream};
@@ -269,13 +269,21 @@ impl Core {
         &self.0.memory_budget
     }
 
-    /// Updates this core's gauges for memory usage and, if it has a shard, for the shard's state.
+    /// Updates this core's gauges for memory usage and, if it has a shard, for the shard's state. Core 0 also samples
+    /// the limits on the cluster's metadata.
     pub fn publish_stats(&self) {
         for (class, gauge) in memory::Class::ALL.iter().zip(&self.0.io.stats().memory) {
             gauge.set(self.0.memory_budget.used(*class) as i64);
         }
         if let Some(shard) = self.0.shard.borrow().as_ref() {
             shard.publish_stats();
+        }
+        if self.io().core() == 0 {
+            // The active controller's memory sets these limits, so they concern only nodes that can have that role.
+            let (image, config) = (self.image(), self.config());
+            let can_control = config.cluster.is_none() || image.voters.contains_key(&config.node_id);
+            let limits = if can_control { config.limits() } else { MetadataLimits::NONE };
+            limits.sample(&image, &self.io().stats().limits);
         }
     }
 

@@ -319,8 +319,11 @@ impl QuorumController {
     /// only a part of the request's change.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
         let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
-        let Decision { records, reply, after } =
+        let Decision { records, reply, after, reached_limit } =
             draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
+        if let Some(limit) = reached_limit {
+            io.stats().limits[limit].count_reached(1);
+        }
         let bytes = encode_all(&records);
         if bytes.len() > MAX_ENTRY_BYTES {
             return Some(request.rejected(&too_many_changes()));

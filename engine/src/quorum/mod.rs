@@ -206,8 +206,11 @@ impl SingleNodeController {
         let mut draft = Draft::new(&self.controller);
         let mut decided = Vec::new();
         while let Some(request) = requests.peek() {
-            let Decision { records, reply, after } =
+            let Decision { records, reply, after, reached_limit } =
                 draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
+            if let Some(limit) = reached_limit {
+                io.stats().limits[limit].count_reached(1);
+            }
             let reply = reply.expect("a single node has no failover and no ELR, so no change takes several entries");
             let bytes = records::encode_all(&records);
             if bytes.len() > MAX_BATCH_BYTES {

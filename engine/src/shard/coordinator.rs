@@ -12,6 +12,7 @@
 //! - If a coordinator's records cannot be appended, its in-memory state is discarded and reloaded from the log.
 
 mod admission;
+mod limits;
 mod loading;
 pub(super) mod markers;
 mod snapshot_mark;
@@ -647,6 +648,7 @@ impl Coordinators {
             slot.tickets.extend(queued);
             let step = self.with_context(id, now_ms, (has_space, slot.kind), |context| action(machine, context));
             slot.reservation.force_resize(machine.memory_bytes());
+            self.count_reached_limit(slot.kind, &step);
             step
         };
         assert!(

@@ -288,7 +288,8 @@ impl Shard {
         let slots =
             context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
         let slots = (slots as usize).div_ceil(context.shards);
-        let fetch_sessions = FetchSessions::new(slots, FETCH_SESSION_EVICTION, context.memory_budget.clone());
+        let (budget, core_stats) = (context.memory_budget.clone(), context.io.stats().clone());
+        let fetch_sessions = FetchSessions::new(slots, FETCH_SESSION_EVICTION, budget, core_stats);
         Shard {
             fetch_sessions: RefCell::new(fetch_sessions),
             published: start.published,
@@ -623,6 +624,10 @@ impl Shard {
                 .pending_deletion_bytes
                 .set(self.store.trash.bytes_in(&self.store.data_dirs.numbers()) as i64);
         }
+        self.coordinators.sample_limits();
+        self.store.producers.sample_limits();
+        self.fetch_sessions.borrow().sample_limits(self.context.io.now());
+        self.shares.sample_limits();
         stats.journal.files.set(self.context.journal.files_in_use() as i64);
         stats.is_unready.set(i64::from(
             !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),

@@ -471,7 +471,7 @@ impl Partition {
             return Ok(());
         }
         let known = producers.contains(batch.producer_id);
-        if producers.is_transaction_limit_reached() {
+        if !producers.admit_transaction(batch.producer_id) {
             // Kafka returns this retriable error while it cannot yet verify a transaction.
             return Err(ErrorCode::NotEnoughReplicas);
         }

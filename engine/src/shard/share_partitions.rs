@@ -26,10 +26,11 @@ use super::purgatory::Readers;
 use super::upcalls::{RequestRouter, Upcall};
 use crate::io::Instant;
 use crate::io::local::Notify;
-use crate::limits::{SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
+use crate::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::protocol::ErrorCode;
 use crate::sharing::partition::{SharePartition, SharePartitionConfig};
+use crate::stats::limits::Limit;
 
 /// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
 const LOCK_EXPIRY_GRANULARITY: Duration = Duration::from_millis(100);
@@ -132,6 +133,16 @@ impl Shares {
             State::Loading | State::Failed(_) => None,
         });
         active.min()
+    }
+
+    /// Publishes the number of offset ranges of the largest share partition, under the name of its group.
+    pub(super) fn sample_limits(&self) {
+        let entries = self.entries.borrow();
+        let ranges = entries.values().flatten().filter_map(|(group, entry)| match &entry.state {
+            State::Active(machine) => Some((machine.ranges(), group.as_str())),
+            State::Loading | State::Failed(_) => None,
+        });
+        self.context.io.stats().limits[Limit::SharePartitionRanges].sample_largest(ranges.max(), MAX_SHARE_RANGES);
     }
 
     fn keys(&self, filter: impl Fn(&Entry) -> bool) -> Vec<(PartitionId, String)> {

@@ -230,7 +230,8 @@ const NOT_ACQUIRED: AcknowledgeError = AcknowledgeError(
 );
 const NOT_OWNER: AcknowledgeError =
     AcknowledgeError(ErrorCode::InvalidRecordState, "Member is not the owner of batch record");
-const TOO_MANY_ENTRIES: AcknowledgeError = AcknowledgeError(
+/// The error of an acknowledgement that would exceed [`MAX_SHARE_RANGES`].
+pub(crate) const TOO_MANY_ENTRIES: AcknowledgeError = AcknowledgeError(
     ErrorCode::InvalidRequest,
     "The share partition would exceed the maximum number of in-flight offset ranges.",
 );
@@ -356,6 +357,11 @@ impl SharePartition {
         self.next_fetch_offset() != self.next
             || self.entries.is_empty()
             || self.next - self.start < config.max_in_flight
+    }
+
+    /// Returns the number of in-flight offset ranges; see [`MAX_SHARE_RANGES`].
+    pub(crate) fn ranges(&self) -> usize {
+        self.entries.len()
     }
 
     /// Returns true if the share partition can be unloaded: its state is persisted, and it has no locks or writes in

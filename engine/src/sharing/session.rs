@@ -9,10 +9,13 @@
 //! This module does not access partition data, and knows connections only by id.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::limits::SHARE_SESSION_PARTITION_BYTES;
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::{ErrorCode, Uuid};
+use crate::stats::CoreStats;
+use crate::stats::limits::Limit;
 
 /// The epoch of a request that opens a share session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
@@ -119,6 +122,7 @@ pub struct ShareSessions {
     slots: usize,
     memory: MemoryBudget,
     sessions: BTreeMap<SessionKey, Session>,
+    stats: Arc<CoreStats>,
 }
 
 /// A summary of one partition's ShareFetch result, used to decide whether the response includes it.
@@ -135,8 +139,15 @@ pub struct ShareResultSummary {
 impl ShareSessions {
     /// Creates a cache of up to `slots` sessions (`group.share.max.share.sessions`), also limited by the core's memory
     /// budget.
-    pub fn new(slots: usize, memory: MemoryBudget) -> ShareSessions {
-        ShareSessions { slots, memory, sessions: BTreeMap::new() }
+    pub fn new(slots: usize, memory: MemoryBudget, stats: Arc<CoreStats>) -> ShareSessions {
+        ShareSessions { slots, memory, sessions: BTreeMap::new(), stats }
+    }
+
+    /// Publishes the use of the cache to the core's metrics.
+    pub fn sample_limits(&self) {
+        let (limits, class) = (&self.stats.limits, Class::ShareSessions);
+        limits[Limit::ShareSessions].sample(self.sessions.len(), self.slots);
+        limits[Limit::ShareSessionBytes].sample(self.memory.used(class), self.memory.limit(class));
     }
 
     /// Returns the bytes of memory reserved for a share session, or 0 if it does not exist.
@@ -169,6 +180,7 @@ impl ShareSessions {
         });
         previous.drain(..previous.len().saturating_sub(MAX_PREVIOUS_CONNECTIONS));
         if self.sessions.len() >= self.slots {
+            self.stats.limits[Limit::ShareSessions].count_reached(1);
             return Err(ErrorCode::ShareSessionLimitReached);
         }
         let epoch = next_epoch(INITIAL_EPOCH);
@@ -191,6 +203,7 @@ impl ShareSessions {
             // Stop tracking the previous connections. Their records are released when the locks expire.
             session.previous.clear();
             if !session.try_resize_reservation(&self.memory) {
+                self.stats.limits[Limit::ShareSessionBytes].count_reached(1);
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
         }
@@ -202,6 +215,7 @@ impl ShareSessions {
     fn update(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
         let memory = self.memory.clone();
         let session = self.advance(&request.key, request.epoch)?;
+        let mut is_full = false;
         for key in request.requested {
             if session.positions.contains_key(&key) {
                 continue;
@@ -210,11 +224,15 @@ impl ShareSessions {
             if !session.try_resize_reservation(&memory) {
                 // Keep the session and its locks, but do not add this partition. The member may request it again.
                 session.remove(key);
+                is_full = true;
                 break;
             }
         }
         request.forgotten.into_iter().for_each(|key| session.remove(key));
         let mut requested = session.partitions();
+        if is_full {
+            self.stats.limits[Limit::ShareSessionBytes].count_reached(1);
+        }
         if !requested.is_empty() {
             // Rotate, so that each request starts with a different partition.
             let position = usize::try_from(request.epoch).unwrap_or(0) % requested.len();
@@ -327,7 +345,7 @@ mod tests {
 
     #[test]
     fn epochs_must_be_consecutive() {
-        let mut sessions = ShareSessions::new(2, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        let mut sessions = ShareSessions::new(2, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
         assert_eq!(sessions.begin(request(1, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
         assert_eq!(sessions.begin(request(FINAL_EPOCH, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
         let acknowledging = ShareSessionRequest { acknowledges: true, ..request(0, &[0], &[]) };
@@ -353,7 +371,7 @@ mod tests {
 
     #[test]
     fn sessions_are_limited_and_close_on_disconnect() {
-        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
         sessions.begin(request(0, &[0], &[])).expect("a session slot is free");
         let other = SessionKey { group: "g".to_owned(), member: "n".to_owned() };
         let full = sessions.begin(ShareSessionRequest { key: other.clone(), ..request(0, &[0], &[]) });
@@ -369,7 +387,7 @@ mod tests {
 
     #[test]
     fn incremental_responses_omit_unchanged_partitions() {
-        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
         sessions.begin(request(0, &[0, 1], &[])).expect("the session opens");
         assert_eq!(sessions.finish(&key(), 0, &[summary(0, false, false)]), [true]);
         sessions.begin(request(1, &[2], &[])).expect("the session continues");
@@ -384,7 +402,7 @@ mod tests {
     #[test]
     fn sessions_respect_memory_limit() {
         let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
-        let mut sessions = ShareSessions::new(1000, memory.clone());
+        let mut sessions = ShareSessions::new(1000, memory.clone(), Arc::default());
         let capacity = (memory.limit(Class::ShareSessions) / SHARE_SESSION_PARTITION_BYTES) as i32;
         let all: Vec<i32> = (0..=capacity).collect();
         assert_eq!(sessions.begin(request(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
@@ -400,7 +418,7 @@ mod tests {
 
     #[test]
     fn reconnected_member_keeps_new_session() {
-        let mut sessions = ShareSessions::new(10, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        let mut sessions = ShareSessions::new(10, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
         for (connection, requested) in [(1, vec![partition(1)]), (2, vec![partition(2)])] {
             let request = ShareSessionRequest {
                 key: key(),

@@ -12,6 +12,7 @@ use engine::io::Instant;
 use engine::io::store::StoreErrorKind;
 use engine::memory::Class;
 use engine::protocol::{ApiKey, ErrorCode};
+use engine::stats::limits::{Limit, LimitSummary};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
 
 use super::process::ProcessStats;
@@ -19,6 +20,7 @@ use crate::apis::SERVED;
 
 /// Selects one counter from an API's statistics.
 type ApiCounterOf = fn(&ApiStats) -> &Counter;
+type LimitValueOf = fn(&LimitSummary) -> u64;
 type CounterOf = fn(&CoreStats) -> &Counter;
 type HistogramOf = fn(&CoreStats) -> &Histogram;
 
@@ -43,6 +45,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.journal();
     text.replication();
     text.connections();
+    text.limits();
     text.zero_copy();
     text.remote();
     text.node(node);
@@ -286,6 +289,36 @@ impl Renderer<'_> {
         self.one("corelog_remote_upload_lag_seconds", "gauge", help, lag);
         let help = "Tiered partitions led by this broker that are frozen, or whose last upload or deletion failed.";
         self.gauge("corelog_remote_stalled_partitions", help, |core| &core.remote.stalled_partitions);
+    }
+
+    fn limits(&mut self) {
+        let families: [(_, _, _, LimitValueOf); 3] = [
+            (
+                "corelog_limit_used",
+                "gauge",
+                "Use of each resource limit by the fullest shard or group, in bytes if the label ends in _bytes.",
+                |summary| summary.usage.used as u64,
+            ),
+            (
+                "corelog_limit_capacity",
+                "gauge",
+                "Value of corelog_limit_used from which the limit affects new clients.",
+                |summary| summary.usage.capacity as u64,
+            ),
+            (
+                "corelog_limit_reached_total",
+                "counter",
+                "Times that each resource limit rejected or delayed a client, or evicted its state early.",
+                |summary| summary.reached,
+            ),
+        ];
+        let summaries = Limit::ALL.map(|limit| (limit, LimitSummary::new(limit, self.cores)));
+        for (name, kind, help, select) in families {
+            self.family(name, kind, help);
+            for (limit, summary) in &summaries {
+                self.sample(name, &label("limit", limit.name()), select(summary));
+            }
+        }
     }
 
     fn zero_copy(&mut self) {

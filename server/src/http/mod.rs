@@ -192,7 +192,7 @@ impl MetricsServer {
                 }
                 Some(wants_in_sync) => {
                     let is_checked = wants_in_sync && self.config.node.cluster.is_some();
-                    let problem = is_checked.then(|| sync_problem(&cores(&self.config.shared))).flatten();
+                    let problem = is_checked.then(|| sync_problem(&self.config.shared.core_stats())).flatten();
                     probe(problem.is_none(), &problem.unwrap_or_default())
                 }
             },
@@ -211,18 +211,14 @@ impl MetricsServer {
             cpus: self.cpus.clone(),
             now: uring::now(),
         };
-        metrics::render(&cores(&self.config.shared), &node, &self.process.stats())
+        metrics::render(&self.config.shared.core_stats(), &node, &self.process.stats())
     }
-}
-
-fn cores(shared: &SharedState) -> Vec<Arc<CoreStats>> {
-    shared.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
 }
 
 /// Returns true if clients can connect and produce.
 pub(crate) fn is_ready(shared: &SharedState) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
-    listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
+    listens && shared.core_stats().iter().all(|core| core.is_unready.get() == 0)
 }
 
 /// Parses the query string of `/ready`. Returns `None` for an unknown one, so that a misspelled `in-sync` cannot pass as
@@ -252,7 +248,7 @@ fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
 /// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
 /// `shards` threads that serve partitions and the one that manages the cluster metadata.
 pub(crate) fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
-    let cores = cores(shared);
+    let cores = shared.core_stats();
     cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
 }
 
@@ -367,7 +363,7 @@ mod tests {
         let add = |at: Instant| {
             let core = Arc::new(CoreStats::default());
             core.record_heartbeat(at.0);
-            let index = cores(&shared).len();
+            let index = shared.core_stats().len();
             shared.stats.lock().expect("the stats lock is not poisoned").insert(index, core);
         };
         add(now);
@@ -376,9 +372,9 @@ mod tests {
         assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + CORE_STALL_TIMEOUT));
         let after_timeout = now + CORE_STALL_TIMEOUT + Duration::from_nanos(1);
         assert!(!is_live(&shared, 1, after_timeout), "both cores are stalled");
-        cores(&shared)[0].record_heartbeat(after_timeout.0);
+        shared.core_stats()[0].record_heartbeat(after_timeout.0);
         assert!(!is_live(&shared, 1, after_timeout), "one core is stalled");
-        cores(&shared)[1].record_heartbeat(after_timeout.0);
+        shared.core_stats()[1].record_heartbeat(after_timeout.0);
         assert!(is_live(&shared, 1, after_timeout));
     }
 

@@ -126,6 +126,20 @@ fn each_core_reports_its_cpu_and_busy_time() {
 }
 
 #[test]
+fn limits_report_their_use_and_capacity() {
+    let folder = Folder::new("metrics-limits");
+    let (broker, address) = start_with_metrics(&folder, &[]);
+    let _client = Client::connect(broker.address).expect("the broker is listening");
+    let scraped = await_some("the connection to be counted", || {
+        Some(scrape(address)).filter(|scraped| scraped.value("corelog_limit_used{limit=\"connections\"}") == 1.0)
+    });
+    for limit in engine::stats::limits::Limit::ALL {
+        let value = |metric: &str| scraped.samples[&format!("corelog_limit_{metric}{{limit=\"{}\"}}", limit.name())];
+        assert!(value("used") < value("capacity") && value("reached_total") == 0.0, "{limit:?}");
+    }
+}
+
+#[test]
 fn client_activity_is_counted() {
     let folder = Folder::new("metrics-counts");
     let (broker, address) = start_with_metrics(&folder, &[]);

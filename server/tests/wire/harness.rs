@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -107,6 +108,11 @@ impl TestBroker {
         self.0.stats().iter().map(|core| of(core)).sum()
     }
 
+    /// Returns the metrics of each core.
+    pub(crate) fn stats(&self) -> Vec<Arc<CoreStats>> {
+        self.0.stats()
+    }
+
     /// Returns the paths of all the broker's files.
     pub(crate) fn paths(&self) -> Vec<String> {
         self.0.world.files(self.0.broker).iter().map(|(path, _)| path.to_string_lossy().into_owned()).collect()
@@ -143,7 +149,8 @@ pub(crate) struct Client {
     read_buffer: BytesMut,
     /// Correlation id of the latest request. Ids start at 1.
     pub(crate) sent: i32,
-    client_id: String,
+    /// The client id of the following requests.
+    pub(crate) client_id: String,
 }
 
 impl Client {

@@ -3,6 +3,8 @@
 
 mod admin;
 mod big_arrays;
+#[path = "../../../engine/tests/node/captured_log.rs"]
+mod captured_log;
 #[path = "../simulation/cluster.rs"]
 #[allow(dead_code, reason = "shared with the simulation, which uses more of it")]
 mod cluster;
@@ -14,5 +16,6 @@ mod harness;
 mod hostile;
 mod identity;
 mod internal_topics;
+mod limits;
 mod order;
 mod share_groups;

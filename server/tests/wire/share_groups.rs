@@ -1,6 +1,7 @@
 //! Share group tests on a simulated broker: record delivery, acknowledgements and durability across power loss.
 
 mod lag;
+mod limits;
 mod locks;
 
 use std::collections::BTreeSet;

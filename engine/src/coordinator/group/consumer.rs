@@ -33,6 +33,7 @@ use crate::protocol::messages::consumer_group_heartbeat::{
     ResponseTopicPartitions,
 };
 use crate::protocol::{ErrorCode, Uuid};
+use crate::stats::limits::Limit;
 use crate::version::Version;
 use records::{Change, ConsumerChange};
 use regexes::{RegexEntry, ResolvedRegex, check_regex};
@@ -435,9 +436,7 @@ impl ConsumerGroup {
         if epoch == LEAVE_EPOCH || epoch == STATIC_LEAVE_EPOCH {
             return self.leave(cx, request);
         }
-        if self.members.len() >= cx.config.consumer.max_size && !self.members.contains_key(member_id) {
-            return fail(ErrorCode::GroupMaxSizeReached, "The consumer group has reached its maximum capacity.");
-        }
+        self.check_size(cx, member_id, request.instance_id.as_deref())?;
         let owned = request
             .topic_partitions
             .as_ref()
@@ -465,6 +464,26 @@ impl ConsumerGroup {
             assignment: send_assignment.then(|| heartbeat_assignment(&member.current.assigned)),
             ..Default::default()
         })
+    }
+
+    /// Returns true if the group has a member with this member id or instance id.
+    pub(crate) fn has_member(&self, member_id: &str, instance_id: Option<&str>) -> bool {
+        self.members.contains_key(member_id) || instance_id.is_some_and(|id| self.instances.contains_key(id))
+    }
+
+    /// Rejects a new member if the group is full. A static member that restarts takes the place of its previous member
+    /// id, so it is not new.
+    fn check_size(
+        &self,
+        cx: &mut GroupContext<'_, '_>,
+        member_id: &str,
+        instance_id: Option<&str>,
+    ) -> Result<(), GroupError> {
+        if self.members.len() < cx.config.consumer.max_size || self.has_member(member_id, instance_id) {
+            return Ok(());
+        }
+        cx.step.reached_limit = Some(Limit::ConsumerGroupMembers);
+        fail(ErrorCode::GroupMaxSizeReached, "The consumer group has reached its maximum capacity.")
     }
 
     fn membership(

@@ -10,6 +10,7 @@ use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::offset_commit::OffsetCommitRequest;
 use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
+use crate::stats::limits::Limit;
 
 /// The fixed part of the estimate of how much memory a request can add to a group, in bytes. It covers one new member
 /// and its broker-computed assignment. The data in the request is counted on top.
@@ -89,21 +90,26 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns true if the request comes from an existing group member, or commits offsets for an existing group.
+    /// Returns true if the request comes from an existing group member, or commits offsets for an existing group. A
+    /// static member that restarts is an existing member.
     ///
     /// Part of the coordinator's memory is reserved for such requests, so that new clients cannot starve existing ones.
     fn is_from_existing_client(&self, request: &GroupRequest) -> bool {
-        let is_member = |group: &str, member: &str| match self.groups.get(group) {
-            Some(Group::Classic(_)) => !member.is_empty(),
-            Some(Group::Consumer(group)) => group.deadline_of(member).is_some(),
+        let is_member = |group: &str, member: &str, instance: Option<&str>| match self.groups.get(group) {
+            Some(Group::Classic(group)) => !member.is_empty() || group.static_member_id(instance).is_some(),
+            Some(Group::Consumer(group)) => group.has_member(member, instance),
             Some(Group::Share(group)) => group.deadline_of(member).is_some(),
             None => false,
         };
         match request {
-            GroupRequest::Join { request, .. } => is_member(&request.group_id, &request.member_id),
-            GroupRequest::ConsumerHeartbeat { request, .. } => is_member(&request.group_id, &request.member_id),
+            GroupRequest::Join { request, .. } => {
+                is_member(&request.group_id, &request.member_id, request.group_instance_id.as_deref())
+            }
+            GroupRequest::ConsumerHeartbeat { request, .. } => {
+                is_member(&request.group_id, &request.member_id, request.instance_id.as_deref())
+            }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
-                is_member(&request.group_id, &request.member_id)
+                is_member(&request.group_id, &request.member_id, None)
             }
             GroupRequest::Commit { request, .. } => self.groups.contains_key(&*request.group_id),
             GroupRequest::CommitInTransaction { request, .. } => self.groups.contains_key(&*request.group_id),
@@ -166,14 +172,21 @@ impl GroupCoordinator {
         growth.sum()
     }
 
-    /// Recomputes the memory estimate of a group that was changed or removed.
+    /// Recomputes the memory estimate and the size of a group that was changed or removed.
     pub(super) fn update_memory_usage(&mut self, id: &str) {
-        let bytes = self.groups.get(id).map(|group| group.memory_bytes(id));
-        let before = match bytes {
-            Some(bytes) => self.group_bytes.insert(id.to_owned(), bytes),
-            None => self.group_bytes.remove(id),
+        let usage = self.groups.get(id).map(|group| (group.memory_bytes(id), group.size()));
+        let before = match usage {
+            Some(usage) => self.group_usage.insert(id.to_owned(), usage),
+            None => self.group_usage.remove(id),
         };
-        self.total_group_bytes = self.total_group_bytes - before.unwrap_or(0) + bytes.unwrap_or(0);
+        let ((bytes_before, size_before), (bytes, size)) = (before.unwrap_or_default(), usage.unwrap_or_default());
+        self.total_group_bytes = self.total_group_bytes - bytes_before + bytes;
+        self.sizes.update(id, size_before, size);
+    }
+
+    /// Returns the number of members and the id of the largest group to which `limit` applies.
+    pub(crate) fn largest_group(&self, limit: Limit) -> Option<(usize, &str)> {
+        self.sizes.largest(limit)
     }
 }
 

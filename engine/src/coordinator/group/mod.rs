@@ -17,6 +17,7 @@ mod offset_requests;
 mod read_only;
 mod records;
 pub mod share;
+mod sizes;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,7 @@ use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
 use consumer::{ConsumerGroup, GroupError};
 use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
+use sizes::{GroupSize, GroupSizes};
 use snapshot::SnapshotCursor;
 
 /// The client that sent a request.
@@ -254,9 +256,11 @@ pub(crate) struct GroupCoordinator {
     config: GroupConfig,
     groups: BTreeMap<String, Group>,
     offsets: Offsets,
-    /// Estimated memory use of each group in bytes, excluding offsets. `total_group_bytes` is the sum.
-    group_bytes: BTreeMap<String, usize>,
+    /// Estimated memory use of each group in bytes, excluding offsets, and the group's entry in `sizes`.
+    /// `total_group_bytes` is the sum of the bytes.
+    group_usage: BTreeMap<String, (usize, Option<GroupSize>)>,
     total_group_bytes: usize,
+    sizes: GroupSizes,
     /// When to check each group for expired timeouts, as (time, group id). A check may be scheduled earlier than
     /// necessary, but never later.
     timers: BTreeSet<(u64, String)>,
@@ -279,8 +283,9 @@ impl GroupCoordinator {
             config,
             groups: BTreeMap::new(),
             offsets: Offsets::default(),
-            group_bytes: BTreeMap::new(),
+            group_usage: BTreeMap::new(),
             total_group_bytes: 0,
+            sizes: GroupSizes::default(),
             timers: BTreeSet::new(),
             scheduled: BTreeMap::new(),
             expire_at: None,

@@ -30,6 +30,7 @@ use crate::protocol::messages::share_group_heartbeat::{
     TopicPartitions as HeartbeatPartitions,
 };
 use crate::protocol::{ErrorCode, Uuid};
+use crate::stats::limits::Limit;
 use offsets::{Initialization, StatePartitions};
 use records::{Change, ShareChange};
 
@@ -209,10 +210,16 @@ impl ShareGroup {
         Ok((response, self.initialize_new(cx)))
     }
 
-    fn check(&self, cx: &GroupContext<'_, '_>, id: &str, epoch: i32) -> Result<(), GroupError> {
+    /// Returns the number of members.
+    pub(crate) fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    fn check(&self, cx: &mut GroupContext<'_, '_>, id: &str, epoch: i32) -> Result<(), GroupError> {
         let max_size = cx.config.share.max_size;
         let Some(member) = self.members.get(id) else {
             if self.members.len() >= max_size {
+                cx.step.reached_limit = Some(Limit::ShareGroupMembers);
                 let reason = format!("The share group has reached its maximum capacity of {max_size} members.");
                 return Err(GroupError(ErrorCode::GroupMaxSizeReached, reason));
             }

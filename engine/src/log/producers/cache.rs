@@ -16,6 +16,11 @@ use std::time::Duration;
 use crate::io::{Instant, Io};
 use crate::limits::PRODUCER_BYTES;
 use crate::memory::{Class, MemoryBudget, Reservation};
+use crate::stats::limits::Limit;
+
+/// Producers that a partition already knows may pin this fraction of the memory in addition to the usual half, so that
+/// new producers cannot starve them.
+const KNOWN_PRODUCER_RESERVE_DIVISOR: usize = 16;
 
 /// Limits the memory that one CPU core uses for producer state, by evicting the least recently used producers. Clones
 /// refer to the same tracker.
@@ -36,6 +41,13 @@ struct CoreBudget {
     io: Io,
     limit: usize,
     reservation: RefCell<Reservation>,
+}
+
+impl CoreBudget {
+    /// Returns the number of pinned producers from which new producers cannot open a transaction.
+    fn max_pinned(&self) -> usize {
+        self.limit / 2 / PRODUCER_BYTES
+    }
 }
 
 /// A handle to a producer's entry in the LRU list.
@@ -113,7 +125,9 @@ impl ProducerMemory {
         while core.reservation.borrow().bytes() > core.limit
             && self.0.order.borrow().len() > min_count
             && self.evict_oldest()
-        {}
+        {
+            core.io.stats().limits[Limit::ProducerBytes].count_reached(1);
+        }
     }
 
     /// Removes up to `max_count` producers that have been idle for `expiration`. Returns true if more may be due.
@@ -125,12 +139,32 @@ impl ProducerMemory {
         (0..max_count).all(|_| is_due() && self.evict_oldest())
     }
 
-    /// Returns true if so many producers are pinned in memory that no more may open a transaction.
+    /// Returns true if so many producers are pinned in memory that no new producer may open a transaction.
     ///
     /// An open transaction pins its producer's state, which means that it cannot be evicted. Pinned state may use only
     /// half of the memory limit for producer state.
     pub(crate) fn is_pinned_limit_reached(&self) -> bool {
-        self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
+        self.0.core.as_ref().is_some_and(|core| self.0.pinned.get() >= core.max_pinned())
+    }
+
+    /// Returns true if a producer may open a transaction, and otherwise counts the rejection. `is_known` means that the
+    /// partition already has state for the producer.
+    pub(crate) fn admit_transaction(&self, is_known: bool) -> bool {
+        let Some(core) = &self.0.core else { return true };
+        let reserve = if is_known { core.limit / KNOWN_PRODUCER_RESERVE_DIVISOR / PRODUCER_BYTES } else { 0 };
+        let is_admitted = self.0.pinned.get() < core.max_pinned() + reserve;
+        if !is_admitted {
+            core.io.stats().limits[Limit::OpenTransactions].count_reached(1);
+        }
+        is_admitted
+    }
+
+    /// Publishes the use of the memory and the number of pinned producers.
+    pub(crate) fn sample_limits(&self) {
+        let Some(core) = &self.0.core else { return };
+        let limits = &core.io.stats().limits;
+        limits[Limit::ProducerBytes].sample(core.reservation.borrow().bytes(), core.limit);
+        limits[Limit::OpenTransactions].sample(self.0.pinned.get(), core.max_pinned());
     }
 
     fn evict_oldest(&self) -> bool {

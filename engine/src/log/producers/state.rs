@@ -369,11 +369,10 @@ impl ProducerStates {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
-    /// Returns true if no further producer may open a transaction on this partition, because unfinished transactions
-    /// have used up this CPU core's memory limit for them. The limit exists because their producer state cannot be
-    /// evicted.
-    pub(crate) fn is_transaction_limit_reached(&self) -> bool {
-        self.memory.is_pinned_limit_reached()
+    /// Returns true if the producer may open a transaction on this partition. Each core limits its unfinished
+    /// transactions, because their producer state cannot be evicted.
+    pub(crate) fn admit_transaction(&self, producer_id: i64) -> bool {
+        self.memory.admit_transaction(self.contains(producer_id))
     }
 
     /// Returns the first offset of the oldest open transaction, if any.

@@ -9,7 +9,8 @@ use crate::coordinator::share_state::{ShareAction, ShareReply, ShareStateError, 
 use crate::io::{Class, YieldBudget, local};
 use crate::protocol::ErrorCode;
 use crate::shard::message::{PartitionId, ShareAcknowledge, SharePartitionIds, ShareRejection};
-use crate::sharing::partition::{AcknowledgeError, StateWrite};
+use crate::sharing::partition::{AcknowledgeError, StateWrite, TOO_MANY_ENTRIES};
+use crate::stats::limits::Limit;
 
 const NOT_HOSTED: ShareRejection =
     ShareRejection(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");
@@ -45,6 +46,11 @@ impl Shares {
                     let now_ms = self.context.io.now().ceil_ms();
                     let write = machine
                         .acknowledge(now_ms, &request.member, request.connection, &rules, acknowledgements)
+                        .inspect_err(|error| {
+                            if *error == TOO_MANY_ENTRIES {
+                                self.context.io.stats().limits[Limit::SharePartitionRanges].count_reached(1);
+                            }
+                        })
                         .map_err(|AcknowledgeError(error, message)| ShareRejection(error, message))?;
                     // A renewed lock ends earlier than before if the lock duration has been reduced.
                     self.schedule_expiry(machine.next_deadline_ms());

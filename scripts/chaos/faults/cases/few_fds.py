@@ -100,7 +100,7 @@ def warning(c):
     lines = [line for line in broker.printed()[before:].splitlines() if WARNING.search(line)]
     c.check(
         "descriptor exhaustion is logged once per minute",
-        1 <= len(lines) <= 2,
+        1 <= len(lines) <= 3,  # The warning at 80 %, the error at the limit, and a failed accept.
         f"{len(lines)} lines in about 10 s",
         otherwise=broker.last_message(),
     )

@@ -13,6 +13,7 @@ use crate::coordinator::Ticket;
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use crate::stats::limits::Limit;
 
 /// The minimum time by which a rebalance extends its wait for JoinGroup requests, in milliseconds.
 ///
@@ -31,14 +32,16 @@ impl ClassicGroup {
         client: Client,
     ) {
         let member_id = &*request.member_id;
-        if !self.accepts(member_id, cx.config.max_size) {
+        let instance_id = request.group_instance_id.as_deref();
+        // A static member that restarts takes the place of its previous member id.
+        if !self.accepts(self.static_member_id(instance_id).unwrap_or(member_id), cx.config.max_size) {
+            cx.step.reached_limit = Some(Limit::ClassicGroupMembers);
             self.pending_joins.remove(member_id);
             return reject_join(cx, ticket, "", ErrorCode::GroupMaxSizeReached);
         }
         if !self.supports(&request.protocol_type, &request.protocols) {
             return reject_join(cx, ticket, member_id, ErrorCode::InconsistentGroupProtocol);
         }
-        let instance_id = request.group_instance_id.as_deref();
         if !member_id.is_empty() {
             return self.rejoin(cx, ticket, request, client);
         }
@@ -55,6 +58,11 @@ impl ClassicGroup {
         } else {
             self.add(cx, ticket, request, new_id, client);
         }
+    }
+
+    /// Returns the member id of the static member with this instance id, if the group has one.
+    pub(crate) fn static_member_id(&self, instance_id: Option<&str>) -> Option<&str> {
+        self.instances.get(instance_id?).map(String::as_str)
     }
 
     fn accepts(&self, member_id: &str, max_size: usize) -> bool {

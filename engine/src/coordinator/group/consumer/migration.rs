@@ -41,9 +41,7 @@ impl ConsumerGroup {
     ) -> Result<(), GroupError> {
         let instance_id = request.group_instance_id.as_deref();
         let requested_id = &*request.member_id;
-        if self.members.len() >= cx.config.consumer.max_size && !self.members.contains_key(requested_id) {
-            return fail(ErrorCode::GroupMaxSizeReached, "The consumer group has reached its maximum capacity.");
-        }
+        self.check_size(cx, requested_id, instance_id)?;
         let subscription = match request.protocols.first() {
             Some(first) if self.supports(request) => read_subscription(&first.metadata),
             _ => None,

@@ -88,17 +88,17 @@ fn evicts_least_recently_used_across_partitions() {
 fn open_transactions_are_pinned_up_to_half_the_memory() {
     let mut core = Core::new();
     for id in 0..Core::capacity() / 2 {
-        assert!(!core.partitions[1].is_transaction_limit_reached());
+        assert!(core.partitions[1].admit_transaction(i64::MAX));
         core.append(0, id, 0, true);
     }
-    assert!(core.partitions[1].is_transaction_limit_reached());
+    assert!(!core.partitions[1].admit_transaction(i64::MAX));
     for id in 0..2 * Core::capacity() {
         core.append(1, 1_000_000 + id, 0, false);
     }
     assert!((0..Core::capacity() / 2).all(|id| core.contains(0, id)));
     let marker = EndTransactionMarker { committed: true, producer_id: 3, producer_epoch: 0, coordinator_epoch: 0 };
     core.apply(0, &end_transaction_marker(&marker, 2000));
-    assert!(!core.partitions[1].is_transaction_limit_reached());
+    assert!(core.partitions[1].admit_transaction(i64::MAX));
     for id in 0..Core::capacity() {
         core.append(1, 2_000_000 + id, 0, false);
     }

@@ -307,6 +307,12 @@ pub struct ReplicationStats {
     pub offline: Gauge,
     /// The number of this broker's replicas that have yet to join their ISR, apart from reassignments.
     pub out_of_sync_replicas: Gauge,
+    /// On the active controller, the number of partitions that an operation is moving or has yet to move.
+    pub moves_left: Gauge,
+    /// On the active controller, the number of partitions that an operation is moving.
+    pub moving_partitions: Gauge,
+    /// On the active controller, the bytes that an operation has yet to copy.
+    pub move_bytes_left: Gauge,
     /// 1 while this node should vote in the controller quorum but cannot.
     pub is_vote_missing: Gauge,
     /// 1 while this node is in contact with the active controller, is unfenced, has all its replicas in sync, and has

@@ -109,6 +109,7 @@ served! {
     ;
     // Corelog's own APIs, which are not advertised.
     CorelogRemoteStorage,
+    CorelogOperations,
 }
 
 impl Api {
@@ -134,6 +135,7 @@ impl Api {
                 | Api::RemoveRaftVoter
                 | Api::UnregisterController
                 | Api::CorelogRemoteStorage
+                | Api::CorelogOperations
         )
     }
 

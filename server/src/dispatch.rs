@@ -281,6 +281,7 @@ fn serve<'c>(
         Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, context)),
         Api::UnregisterController => Box::pin(handlers::quorum::unregister_controller(broker, context)),
         Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
+        Api::CorelogOperations => Box::pin(handlers::operations::serve(broker, context)),
         Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
         Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),

@@ -108,6 +108,7 @@ apis! {
     UnregisterBroker => UnregisterBrokerRequest;
     UnregisterController => UnregisterControllerRequest;
     CorelogRemoteStorage => CorelogRemoteStorageRequest;
+    CorelogOperations => CorelogOperationsRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

@@ -134,6 +134,13 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     if let Some(same) = registered.filter(|known| known.incarnation == registration.broker.incarnation) {
         return Ok(same.epoch);
     }
+    if image.operations.is_decommissioned(id) {
+        let reason = format!(
+            "Node {id} was decommissioned. Stop it, or start it with an empty data directory and a new --node-id. To \
+             use this id again, run `corelog node undrain {id}`."
+        );
+        return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
+    }
     // This ensures that a leader loses its leader epoch before its next incarnation can lead.
     let mut is_settled = image.is_fenced(id) && !pending(context, image).await.contains(&id);
     let mut fence = Some(FenceReason::Starting);
@@ -266,7 +273,8 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
                 && !image.is_fenced(*member)
                 && fenced().all(|other| has_outlived(*member, other))
         };
-        let witness = state.replicas.iter().copied().find(is_witness);
+        let witness =
+            state.replicas.iter().copied().filter(is_witness).min_by_key(|it| image.operations.is_drained(*it));
         if witness.is_none() && has_pending_removal(&image, state) {
             pending.extend(fenced());
         }

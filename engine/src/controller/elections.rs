@@ -2,17 +2,19 @@
 //!
 //! Error messages match Kafka's `ReplicationControlManager`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Context;
 use super::brokers::{PARTITIONS_PER_COST, change_partitions};
+use super::operations::can_take_over;
 use super::partition_change::{PartitionChange, needs_unclean_election};
 use super::placement;
 use super::request::truncate_name;
 use crate::coordinator::CoordinatorKind;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ApiError, ErrorCode};
+use crate::metadata::{MetadataImage, MetadataRecord, features};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::version::Version;
 
 /// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
 const MAX_PREFERRED_ELECTIONS: usize = 1_000;
@@ -76,6 +78,36 @@ pub(super) async fn change_each<T>(
     results
 }
 
+/// Handles an operator's reassignments, and returns one result for each. The operator's choice prevails: the partition
+/// leaves the operation that is moving it, and the automatic balancer no longer moves it.
+pub(super) async fn reassign_all(
+    context: &mut Context<'_>,
+    reassignments: &[Reassignment],
+    may_change_factor: bool,
+) -> Vec<Result<(), ApiError>> {
+    let results = change_each(context, reassignments, |image, it| reassign(image, it, may_change_factor)).await;
+    let (image, mut pinned) = (context.image, BTreeMap::<Uuid, Vec<i32>>::new());
+    for (it, _) in reassignments.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+        context.yield_budget.spend(1).await;
+        let (topic_id, partition) = (image.names[&it.topic], it.partition);
+        if image.operations.moves.contains_key(&(topic_id, partition)) {
+            context.records.push(MetadataRecord::Move { topic_id, partition, state: None });
+        }
+        if it.replicas.is_some() && !image.operations.is_pinned(topic_id, partition) {
+            pinned.entry(topic_id).or_default().push(partition);
+        }
+    }
+    pinned.into_iter().for_each(|(topic_id, partitions)| pin(context, topic_id, partitions));
+    results
+}
+
+/// Records that an operator has chosen the replicas of `partitions`. Older versions cannot record that.
+pub(super) fn pin(context: &mut Context<'_>, topic_id: Uuid, partitions: Vec<i32>) {
+    if features::version(context.image) >= Version::V5 {
+        context.records.push(MetadataRecord::PinPartitions { topic_id, partitions });
+    }
+}
+
 /// Moves leadership back to preferred leaders that are in sync (`auto.leader.rebalance.enable`).
 pub(super) async fn rebalance(context: &mut Context<'_>) {
     elect_preferred(context, |_| true).await;
@@ -103,8 +135,7 @@ async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) ->
     let (image, mut left, mut postponed) = (context.image, MAX_PREFERRED_ELECTIONS, BTreeSet::new());
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
         let preferred = state.replicas[0];
-        let can_lead = state.isr.contains(&preferred) && !image.is_fenced(preferred);
-        if state.leader == preferred || !can_lead || !is_selected(preferred) {
+        if state.leader == preferred || !can_take_over(image, state, preferred) || !is_selected(preferred) {
             return None;
         }
         postponed.extend((left == 0).then_some(preferred));
@@ -123,6 +154,7 @@ async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) ->
 pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
+    let targets: Vec<i32> = unfenced.iter().copied().filter(|id| !image.operations.is_drained(*id)).collect();
     for topic in image.topics.values() {
         context.yield_budget.spend(1).await;
         let allows_unclean = image.allows_unclean_election(topic, settings);
@@ -137,7 +169,7 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
                 return needs_unclean_election(image, state).then(|| change().with_unclean_leader(*replica));
             }
             let missing = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
-            let others = placement::rotated(&unfenced, id.partition as usize).filter(|id| !state.replicas.contains(id));
+            let others = placement::rotated(&targets, id.partition as usize).filter(|id| !state.replicas.contains(id));
             let target: Vec<i32> = state.replicas.iter().copied().chain(others.take(missing)).collect();
             Some(change().reassigned_to(&target))
         });
@@ -148,8 +180,8 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
 
 /// Elects a new leader for a partition, and returns the metadata record for that change.
 ///
-/// A preferred election requires the preferred replica to be unfenced and in the ISR. An unclean election picks any
-/// unfenced replica. See rules R16 and R22 in `engine/docs/replication.md`.
+/// A preferred election requires the preferred replica to be unfenced, not drained and in the ISR. An unclean election
+/// picks any unfenced replica. See rules R16 and R22 in `engine/docs/replication.md`.
 ///
 /// # Errors
 /// ELECTION_NOT_NEEDED if the partition already has a suitable leader. Also fails if the partition is unknown or no
@@ -168,9 +200,7 @@ pub fn elect(
     let change = PartitionChange::new(image, state, image.min_insync_replicas(known));
     let change = match kind {
         ElectionType::Preferred if state.leader == preferred => Err(ErrorCode::ElectionNotNeeded),
-        ElectionType::Preferred if unfenced == Some(&preferred) && state.isr.contains(&preferred) => {
-            Ok(change.with_leader(preferred))
-        }
+        ElectionType::Preferred if can_take_over(image, state, preferred) => Ok(change.with_leader(preferred)),
         ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
         ElectionType::Unclean if !needs_unclean_election(image, state) => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Unclean => {
@@ -208,6 +238,8 @@ pub(super) fn reassign(
         None => change.cancel_reassignment(),
         Some(replicas) => {
             check_replicas(image, replicas)?;
+            let is_new = |broker: &&i32| !state.replicas.contains(broker) || state.removing.contains(broker);
+            replicas.iter().filter(is_new).try_for_each(|broker| placement::check_not_drained(image, *broker))?;
             let factor = state.replicas.len() - state.removing.len();
             if !may_change_factor && replicas.len() != factor {
                 let reason = format!("The replication factor is changed from {factor} to {}", replicas.len());

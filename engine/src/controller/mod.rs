@@ -15,6 +15,7 @@ mod entry_space;
 pub mod features;
 mod isr;
 pub mod node_info;
+pub mod operations;
 mod partition_change;
 pub(crate) mod placement;
 pub(crate) mod producer_ids;
@@ -198,11 +199,9 @@ impl Controller {
                     |image: &_, (topic, index): &(String, i32)| elections::elect(image, *kind, topic, *index).map(Some);
                 ControllerReply::Partitions(elections::change_each(&mut context, partitions, elect).await)
             }
-            ControllerRequest::Reassign { reassignments, may_change_factor } => {
-                let reassign =
-                    |image: &_, reassignment: &_| elections::reassign(image, reassignment, *may_change_factor);
-                ControllerReply::Partitions(elections::change_each(&mut context, reassignments, reassign).await)
-            }
+            ControllerRequest::Reassign { reassignments, may_change_factor } => ControllerReply::Partitions(
+                elections::reassign_all(&mut context, reassignments, *may_change_factor).await,
+            ),
             ControllerRequest::RebalanceLeaders => {
                 elections::rebalance(&mut context).await;
                 ControllerReply::Done(Ok(()))
@@ -218,6 +217,10 @@ impl Controller {
                 remote::change(&mut context, changes).await;
                 ControllerReply::Done(Ok(()))
             }
+            ControllerRequest::Operate(step) => {
+                ControllerReply::Done(operations::steps::apply(&mut context, step).await)
+            }
+            ControllerRequest::Operations(_) => unreachable!("the driver of operations answers this request"),
             ControllerRequest::MaintainPartitions => {
                 elections::maintain_partitions(&mut context).await;
                 ControllerReply::Done(Ok(()))

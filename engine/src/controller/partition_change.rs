@@ -163,6 +163,14 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
+    /// Sorts the replicas by their position in `order`. Replicas that it does not list come last.
+    pub(super) fn ordered_like(mut self, order: &[i32]) -> PartitionChange<'a> {
+        self.after
+            .replicas
+            .sort_by_key(|replica| order.iter().position(|other| other == replica).unwrap_or(usize::MAX));
+        self
+    }
+
     fn end_reassignment(&mut self, leaving: &[i32]) {
         for list in [&mut self.after.replicas, &mut self.after.isr, &mut self.complete] {
             list.retain(|replica| !leaving.contains(replica));
@@ -237,11 +245,12 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Elects a leader: an unfenced ISR member if possible, otherwise an unfenced member of the eligible leader
-    /// replicas (ELR). See rule R16 in `engine/docs/replication.md`.
+    /// replicas (ELR). A drained broker comes last in either group. See rule R16 in `engine/docs/replication.md`.
     fn elect(&mut self) {
         let first_unfenced = |candidates: &[i32]| {
-            let mut replicas = self.after.replicas.iter().copied();
-            replicas.find(|replica| candidates.contains(replica) && !self.image.is_fenced(*replica))
+            let replicas = self.after.replicas.iter().copied();
+            let unfenced = replicas.filter(|replica| candidates.contains(replica) && !self.image.is_fenced(*replica));
+            unfenced.min_by_key(|replica| self.image.operations.is_drained(*replica))
         };
         let from_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
         let mut from_elr = first_unfenced(&self.after.elr).filter(|_| from_isr.is_none());

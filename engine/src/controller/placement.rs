@@ -49,14 +49,24 @@ pub(super) fn place_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Re
 }
 
 /// Assigns replicas to `partitions` new partitions of a topic that has the partitions `existing`. Fenced brokers are
-/// used only if there are too few others, and never as leaders.
+/// used only if there are too few others, and never as leaders. Drained brokers are not used (KIP-1066).
 pub(super) fn place(
     context: &mut Context<'_>,
     existing: &[PartitionState],
     partitions: usize,
     replication_factor: usize,
 ) -> Result<Vec<Vec<i32>>, ApiError> {
-    let (fenced, unfenced): (Vec<i32>, Vec<i32>) = context.brokers.iter().partition(|id| context.image.is_fenced(**id));
+    let (drained, usable): (Vec<i32>, Vec<i32>) =
+        context.brokers.iter().partition(|id| context.image.operations.is_drained(**id));
+    if !drained.is_empty() && usable.len() < replication_factor {
+        let reason = format!(
+            "Unable to replicate the partition {replication_factor} time(s): Only {} broker(s) accept new replicas, \
+             because the brokers {drained:?} are drained. See `corelog node undrain`.",
+            usable.len()
+        );
+        return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
+    }
+    let (fenced, unfenced): (Vec<i32>, Vec<i32>) = usable.iter().partition(|id| context.image.is_fenced(**id));
     if unfenced.is_empty() {
         let reason = format!(
             "Unable to replicate the partition {replication_factor} time(s): All brokers are currently fenced."
@@ -194,14 +204,28 @@ pub(super) fn rotated(brokers: &[i32], first: usize) -> impl Iterator<Item = i32
     (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
 }
 
-/// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers.
+/// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers that are
+/// not drained.
 pub(crate) fn internal_replication_factor(image: &MetadataImage, settings: &Settings, kind: CoordinatorKind) -> usize {
     let name = match kind {
         CoordinatorKind::Group => "offsets.topic.replication.factor",
         CoordinatorKind::Transaction => "transaction.state.log.replication.factor",
         CoordinatorKind::Share => "share.coordinator.state.topic.replication.factor",
     };
-    (image.broker_values(settings).number(name) as usize).min(image.brokers.len()).max(1)
+    let brokers = image.brokers.keys().filter(|id| !image.operations.is_drained(**id)).count();
+    (image.broker_values(settings).number(name) as usize).min(brokers).max(1)
+}
+
+/// Rejects a new replica on a drained broker (KIP-1066).
+pub(super) fn check_not_drained(image: &MetadataImage, broker: i32) -> Result<(), ApiError> {
+    if !image.operations.is_drained(broker) {
+        return Ok(());
+    }
+    let reason = format!(
+        "The manual partition assignment includes broker {broker}, which is drained and accepts no new replicas. See \
+         `corelog node undrain`."
+    );
+    Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason))
 }
 
 fn manual_assignment(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, ApiError> {
@@ -248,6 +272,7 @@ pub(super) fn check_assignment(
                 "The manual partition assignment includes broker {broker}, but no such broker is registered."
             ));
         }
+        check_not_drained(context.image, *broker)?;
         if replicas[..n].contains(broker) {
             return invalid(format!("The manual partition assignment includes the broker {broker} more than once."));
         }

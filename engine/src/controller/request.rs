@@ -10,6 +10,7 @@ use super::describe::ConfigEntry;
 use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
 use super::node_info::NodeAnnouncement;
+use super::operations::steps::Step;
 use super::quotas::QuotaAlteration;
 use super::remote::{RemoteChange, RemoteRestore};
 use super::scram::ScramAlteration;
@@ -104,6 +105,11 @@ pub enum ControllerRequest {
     /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
     /// has been stable for a while.
     MaintainPartitions,
+    /// Takes a step of a drain, a decommission or a rebalance.
+    Operate(Step),
+    /// A client's [`super::operations::api::OperationsRequest`], as JSON. It needs load reports and may take long, so
+    /// the active controller answers it outside of the metadata log.
+    Operations(String),
     /// Permanently removes the broker with this id.
     UnregisterBroker(i32),
     /// Adds the node with this id to the quorum's voters.
@@ -305,6 +311,8 @@ pub enum ControllerReply {
     AlterUserScramCredentials(Vec<(String, Result<(), ApiError>)>),
     /// One result for all features.
     UpdateFeatures(Result<(), ApiError>),
+    /// The response to an [`super::operations::api::OperationsRequest`], as JSON.
+    Operations(Result<String, ApiError>),
 }
 
 /// The result of creating one topic.
@@ -408,6 +416,7 @@ impl ControllerRequest {
             }
             ControllerRequest::RebalanceLeaders
             | ControllerRequest::MaintainPartitions
+            | ControllerRequest::Operate(_)
             | ControllerRequest::InitScram { .. }
             | ControllerRequest::CreateDelegationToken(..)
             | ControllerRequest::SetDelegationTokenExpiry { .. }
@@ -419,6 +428,7 @@ impl ControllerRequest {
             | ControllerRequest::ChangeRemote(_)
             | ControllerRequest::RestoreRemote(_)
             | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(reject()),
+            ControllerRequest::Operations(_) => ControllerReply::Operations(Err(reason.clone())),
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(reason.clone())),
             ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| reject()).collect()),
             ControllerRequest::DeleteAcls(filters) => {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
-use super::{Context, describe, placement, remote};
+use super::{Context, describe, elections, placement, remote};
 use crate::coordinator::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
@@ -170,6 +170,9 @@ fn create_one(
     };
     if !validate_only {
         push_topic(context, id, &topic.name, replicas, settings);
+        if !topic.assignments.is_empty() {
+            elections::pin(context, id, (0..state.partitions).collect());
+        }
     }
     Ok(state)
 }
@@ -327,7 +330,8 @@ fn grow(
     let topic = context.image.topics[&id].clone();
     let additional = additional_partitions(&topic, new)?;
     budget.reserve(context, &new.name, additional)?;
-    let replication_factor = topic.partitions[0].replicas.len();
+    // The replicas that a reassignment is removing do not count.
+    let replication_factor = topic.partitions[0].replicas.len() - topic.partitions[0].removing.len();
     let replicas = match &new.assignments {
         Some(assignments) => {
             if assignments.len() != additional {
@@ -346,6 +350,9 @@ fn grow(
     };
     if !validate_only {
         push_partitions(context, id, topic.partitions.len(), replicas);
+        if new.assignments.is_some() {
+            elections::pin(context, id, (topic.partitions.len() as i32..new.count).collect());
+        }
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use super::Context;
 use crate::metadata::brokers::Voter;
+use crate::metadata::operations::Goal;
 use crate::metadata::{MetadataRecord, features};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::version::Version;
@@ -52,6 +53,11 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
         let reason = "This broker runs in single-node mode. Restart it with --controllers before adding voters.";
         return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     }
+    let operations = &context.image.operations;
+    if operations.is_decommissioned(id) || operations.running_with(&Goal::Decommission { node: id }).is_some() {
+        let reason = format!("Node {id} cannot become a voter, because it is being or has been decommissioned.");
+        return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
+    }
     // Default to the cluster address in the broker's registration.
     let registered_address = || context.image.brokers.get(&id)?.cluster_address();
     let address = Some(voter.address.clone()).filter(|address| !address.is_empty()).or_else(registered_address);
@@ -90,7 +96,7 @@ pub(super) fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), ApiEr
     Err(ApiError::new(error, reason))
 }
 
-fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
+pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
     let voters = &context.image.voters;
     // The last voter cannot be removed either. Kafka uses the same error for that.
     if voters.len() < 2 || voters.get(&id).is_none_or(|voter| voter.directory_id != directory_id) {

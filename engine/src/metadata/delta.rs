@@ -15,8 +15,8 @@ pub struct MetadataDelta {
     pub topics: BTreeSet<Uuid>,
     /// Whether broker configs changed, which may change the effective configs of topics.
     pub has_broker_configs: bool,
-    /// Whether any broker's registration or fenced status changed. Partition leaders must be told of this even if no
-    /// partition changed.
+    /// Whether any broker's registration, fenced status or drain may have changed. Partition leaders must be told of
+    /// this even if no partition changed.
     pub has_brokers: bool,
     /// The ids of the groups whose configs changed.
     pub groups: BTreeSet<String>,
@@ -58,7 +58,9 @@ impl MetadataDelta {
             MetadataRecord::Topic { id, .. } | MetadataRecord::RemoveTopic { id } => {
                 self.topics.insert(*id);
             }
-            MetadataRecord::Partition { topic_id, .. } | MetadataRecord::TopicConfig { topic_id, .. } => {
+            MetadataRecord::Partition { topic_id, .. }
+            | MetadataRecord::Move { topic_id, .. }
+            | MetadataRecord::TopicConfig { topic_id, .. } => {
                 self.topics.insert(*topic_id);
             }
             MetadataRecord::RemotePointer { topic_id, partition, .. } => {
@@ -67,7 +69,10 @@ impl MetadataDelta {
             MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
             MetadataRecord::RegisterBroker(_)
             | MetadataRecord::BrokerStatus { .. }
-            | MetadataRecord::UnregisterBroker { .. } => self.has_brokers = true,
+            | MetadataRecord::UnregisterBroker { .. }
+            | MetadataRecord::Operation { .. }
+            | MetadataRecord::NodeMode { .. } => self.has_brokers = true,
+            MetadataRecord::OperationProgress { progress, .. } => self.has_brokers |= progress.state.is_finished(),
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
                 self.groups.insert(resource.clone());
             }
@@ -86,6 +91,7 @@ impl MetadataDelta {
             | MetadataRecord::RemoteOwner { .. }
             | MetadataRecord::RemotePurge { .. }
             | MetadataRecord::RemovedController { .. }
+            | MetadataRecord::PinPartitions { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

@@ -17,6 +17,7 @@ use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
+use super::operations::{NodeMode, Operations};
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
@@ -87,6 +88,8 @@ pub struct MetadataImage {
     pub tokens: Tokens,
     /// The state of tiered storage.
     pub remote: RemoteMetadata,
+    /// Drains, decommissions and rebalances, and their marks on nodes and partitions.
+    pub operations: Operations,
     /// The feature levels set by UpdateFeatures. [`super::features::level`] supplies defaults for the others.
     pub features: BTreeMap<String, i16>,
     /// The configs of groups and client metrics subscriptions, by resource type and name.
@@ -120,6 +123,7 @@ impl Default for MetadataImage {
             scram_secret: Secret::default(),
             tokens: Tokens::default(),
             remote: RemoteMetadata::default(),
+            operations: Operations::default(),
             features: BTreeMap::new(),
             resource_configs: Map::default(),
             setting_bytes: 0,
@@ -211,6 +215,9 @@ pub enum ApplyError {
     /// The record refers to a topic that does not exist.
     #[error("metadata record refers to unknown topic id {0}")]
     NoTopic(Uuid),
+    /// The record refers to an operation that does not exist.
+    #[error("metadata record refers to unknown operation {0}")]
+    NoOperation(u64),
     /// The record creates a topic whose name or id is already in use.
     #[error("metadata record creates topic '{name}' with id {id}, but the name or id is already in use")]
     TopicExists {
@@ -296,6 +303,11 @@ impl MetadataImage {
             | MetadataRecord::RemoteOwner { .. }
             | MetadataRecord::RemotePurge { .. }
             | MetadataRecord::RemovedController { .. }
+            | MetadataRecord::Operation { .. }
+            | MetadataRecord::OperationProgress { .. }
+            | MetadataRecord::Move { .. }
+            | MetadataRecord::NodeMode { .. }
+            | MetadataRecord::PinPartitions { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -316,6 +328,7 @@ impl MetadataImage {
                     for partition in self.remote.partitions_of(*id).collect::<Vec<_>>() {
                         self.remote.pointers.remove_mut(&(*id, partition));
                     }
+                    self.operations.remove_topic(*id);
                     self.names.remove_mut(&topic.name);
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
@@ -351,6 +364,25 @@ impl MetadataImage {
             MetadataRecord::UnregisterBroker { id } => {
                 self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
                 self.prune_node_info(*id);
+                if self.operations.modes.get(id) == Some(&NodeMode::Drained) {
+                    self.operations.set_mode(*id, None);
+                }
+            }
+            MetadataRecord::Operation { id, definition } => self.operations.add(*id, definition),
+            MetadataRecord::OperationProgress { id, progress } => {
+                self.operations.set_progress(*id, progress).then_some(()).ok_or(ApplyError::NoOperation(*id))?;
+            }
+            MetadataRecord::Move { topic_id, partition, state: Some(state) } => {
+                self.partition(*topic_id, *partition).ok_or(ApplyError::NoTopic(*topic_id))?;
+                self.operations.moves.insert_mut((*topic_id, *partition), state.clone());
+            }
+            MetadataRecord::Move { topic_id, partition, state: None } => {
+                self.operations.moves.remove_mut(&(*topic_id, *partition));
+            }
+            MetadataRecord::NodeMode { id, mode } => self.operations.set_mode(*id, *mode),
+            MetadataRecord::PinPartitions { topic_id, partitions } => {
+                self.topics.get(topic_id).ok_or(ApplyError::NoTopic(*topic_id))?;
+                self.operations.pin(*topic_id, partitions);
             }
             MetadataRecord::Voter { id, voter: Some(voter) } => {
                 self.voters.insert(*id, voter.clone());
@@ -439,6 +471,7 @@ impl MetadataImage {
             scram_secret,
             tokens,
             remote: RemoteMetadata { pointers, owner, purges },
+            operations,
             features,
             resource_configs,
             setting_bytes: _,
@@ -474,6 +507,7 @@ impl MetadataImage {
         }));
         records.extend(owner.clone().map(|marker| MetadataRecord::RemoteOwner { marker }));
         records.extend(purges.keys().map(|&topic_id| MetadataRecord::RemotePurge { topic_id, is_done: false }));
+        records.extend(operation_records(operations));
         records.push(MetadataRecord::ProducerIds { next: *next_producer_id });
         records.extend(acls.iter().map(|binding| MetadataRecord::Acl { binding, removed: false }));
         for (entity, values) in quotas {
@@ -623,6 +657,22 @@ impl Topic {
 /// itself. Returns `None` for a name with neither character, which cannot collide.
 fn metric_name(name: &str) -> Option<(String, String)> {
     name.contains(['.', '_']).then(|| (name.replace('.', "_"), name.to_owned()))
+}
+
+fn operation_records(operations: &Operations) -> Vec<MetadataRecord> {
+    let mut records = Vec::new();
+    for (&id, operation) in operations.all.iter() {
+        records.push(MetadataRecord::Operation { id, definition: (*operation.definition).clone() });
+        records.push(MetadataRecord::OperationProgress { id, progress: operation.progress.clone() });
+    }
+    for (&(topic_id, partition), state) in &operations.moves {
+        records.push(MetadataRecord::Move { topic_id, partition, state: Some(state.clone()) });
+    }
+    records.extend(operations.modes.iter().map(|(&id, &mode)| MetadataRecord::NodeMode { id, mode: Some(mode) }));
+    for (&topic_id, partitions) in &operations.pinned {
+        records.push(MetadataRecord::PinPartitions { topic_id, partitions: partitions.iter().copied().collect() });
+    }
+    records
 }
 
 fn broker_records(broker: Option<i32>, values: &BTreeMap<String, String>) -> impl Iterator<Item = MetadataRecord> {

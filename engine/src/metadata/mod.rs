@@ -11,6 +11,7 @@ mod delta;
 pub mod features;
 pub mod image;
 pub(crate) mod min_isr;
+pub mod operations;
 pub mod partitions;
 pub mod quotas;
 pub mod records;

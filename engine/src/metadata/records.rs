@@ -17,6 +17,7 @@ use super::brokers::{Broker, BrokerStatus, Endpoint, FenceReason, NodeInfo, Vote
 use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
 use super::min_isr;
+use super::operations::{ActiveMove, Definition, Goal, NodeMode, OperationState, Progress, Work};
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
 use super::remote::RemotePointer;
@@ -193,6 +194,43 @@ pub enum MetadataRecord {
         /// True until the controller is unregistered.
         is_registered: bool,
     },
+    /// Starts an operation. Needs `corelog.version` 5, as do the next four.
+    Operation {
+        /// The id of the operation.
+        id: u64,
+        /// The goal and the origin.
+        definition: Definition,
+    },
+    /// Updates or ends an operation.
+    OperationProgress {
+        /// The id of the operation.
+        id: u64,
+        /// The complete new progress.
+        progress: Progress,
+    },
+    /// Marks a partition's reassignment as the work of an operation, or removes the mark.
+    Move {
+        /// The id of the partition's topic.
+        topic_id: Uuid,
+        /// The partition's index.
+        partition: i32,
+        /// The move, or `None` if it has ended.
+        state: Option<ActiveMove>,
+    },
+    /// Marks a node as drained or decommissioned, or removes the mark.
+    NodeMode {
+        /// The node id.
+        id: i32,
+        /// The new mode, or `None` for an ordinary node.
+        mode: Option<NodeMode>,
+    },
+    /// Records that an operator has chosen the replicas of partitions, so the automatic balancer leaves them alone.
+    PinPartitions {
+        /// The id of the topic.
+        topic_id: Uuid,
+        /// The indexes of the partitions.
+        partitions: Vec<i32>,
+    },
 }
 
 /// An error decoding a metadata record.
@@ -266,6 +304,11 @@ kinds! {
     RemotePurge = 29,
     ChosenClusterId = 30,
     RemovedController = 31,
+    Operation = 32,
+    OperationProgress = 33,
+    Move = 34,
+    NodeMode = 35,
+    PinPartitions = 36,
 }
 
 impl Kind {
@@ -344,6 +387,11 @@ impl MetadataRecord {
             MetadataRecord::RemoteOwner { .. } => Kind::RemoteOwner,
             MetadataRecord::RemotePurge { .. } => Kind::RemotePurge,
             MetadataRecord::RemovedController { .. } => Kind::RemovedController,
+            MetadataRecord::Operation { .. } => Kind::Operation,
+            MetadataRecord::OperationProgress { .. } => Kind::OperationProgress,
+            MetadataRecord::Move { .. } => Kind::Move,
+            MetadataRecord::NodeMode { .. } => Kind::NodeMode,
+            MetadataRecord::PinPartitions { .. } => Kind::PinPartitions,
         }
     }
 
@@ -400,6 +448,41 @@ impl MetadataRecord {
             MetadataRecord::RemovedController { id, is_registered } => {
                 out.put_i32(*id);
                 out.put_u8((*is_registered).into());
+            }
+            MetadataRecord::Operation { id, definition: Definition { goal, cause, started_ms, voters } } => {
+                out.put_u64(*id);
+                put_goal(out, goal);
+                put_value(out, cause.as_deref());
+                out.put_i64(*started_ms);
+                out.put_u32(*voters);
+            }
+            MetadataRecord::OperationProgress { id, progress } => {
+                let Progress { state, throttle, done, queued, has_changed_voters, ended_ms, outcome } = progress;
+                out.put_u64(*id);
+                out.put_u8(*state as u8);
+                [*throttle, done.moves, done.bytes, queued.moves, queued.bytes]
+                    .into_iter()
+                    .for_each(|n| out.put_u64(n));
+                out.put_u8((*has_changed_voters).into());
+                out.put_i64(*ended_ms);
+                put_value(out, outcome.as_deref());
+            }
+            MetadataRecord::Move { topic_id, partition, state } => {
+                out.put_slice(&topic_id.0);
+                out.put_i32(*partition);
+                out.put_u8(state.is_some().into());
+                if let Some(ActiveMove { from, bytes }) = state {
+                    put_ids(out, from);
+                    out.put_u64(*bytes);
+                }
+            }
+            MetadataRecord::NodeMode { id, mode } => {
+                out.put_i32(*id);
+                out.put_u8(mode.map_or(0, |mode| mode as u8));
+            }
+            MetadataRecord::PinPartitions { topic_id, partitions } => {
+                out.put_slice(&topic_id.0);
+                put_ids(out, partitions);
             }
             MetadataRecord::Voter { id, voter } => {
                 out.put_i32(*id);
@@ -559,8 +642,93 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::RemoteOwner => decode_remote_owner,
         Kind::RemotePurge => decode_remote_purge,
         Kind::RemovedController => decode_removed_controller,
+        Kind::Operation => decode_operation,
+        Kind::OperationProgress => decode_operation_progress,
+        Kind::Move => decode_move,
+        Kind::NodeMode => decode_node_mode,
+        Kind::PinPartitions => decode_pin_partitions,
     };
     decode(body)
+}
+
+fn decode_operation(body: &mut Bytes) -> Option<MetadataRecord> {
+    let (id, goal, cause) = (body.try_get_u64().ok()?, get_goal(body)?, get_value(body)?);
+    let (started_ms, voters) = (body.try_get_i64().ok()?, body.try_get_u32().ok()?);
+    Some(MetadataRecord::Operation { id, definition: Definition { goal, cause, started_ms, voters } })
+}
+
+fn decode_operation_progress(body: &mut Bytes) -> Option<MetadataRecord> {
+    let work = |body: &mut Bytes| Some(Work { moves: body.try_get_u64().ok()?, bytes: body.try_get_u64().ok()? });
+    Some(MetadataRecord::OperationProgress {
+        id: body.try_get_u64().ok()?,
+        progress: Progress {
+            state: OperationState::from_code(body.try_get_u8().ok()?)?,
+            throttle: body.try_get_u64().ok()?,
+            done: work(body)?,
+            queued: work(body)?,
+            has_changed_voters: body.try_get_u8().ok()? != 0,
+            ended_ms: body.try_get_i64().ok()?,
+            outcome: get_value(body)?,
+        },
+    })
+}
+
+fn decode_move(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::Move {
+        topic_id: get_uuid(body)?,
+        partition: body.try_get_i32().ok()?,
+        state: match body.try_get_u8().ok()? {
+            0 => None,
+            _ => Some(ActiveMove { from: get_ids(body)?, bytes: body.try_get_u64().ok()? }),
+        },
+    })
+}
+
+fn decode_node_mode(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::NodeMode {
+        id: body.try_get_i32().ok()?,
+        mode: match body.try_get_u8().ok()? {
+            0 => None,
+            code => Some([NodeMode::Drained, NodeMode::Decommissioned].into_iter().find(|mode| *mode as u8 == code)?),
+        },
+    })
+}
+
+fn decode_pin_partitions(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::PinPartitions { topic_id: get_uuid(body)?, partitions: get_ids(body)? })
+}
+
+fn put_goal(out: &mut BytesMut, goal: &Goal) {
+    match goal {
+        Goal::Drain { node } => {
+            out.put_u8(1);
+            out.put_i32(*node);
+        }
+        Goal::Decommission { node } => {
+            out.put_u8(2);
+            out.put_i32(*node);
+        }
+        Goal::Rebalance => out.put_u8(3),
+        Goal::SetReplicas { topics, replicas } => {
+            out.put_u8(4);
+            out.put_u32(u32::try_from(topics.len()).expect("the topic count fits in a u32"));
+            topics.iter().for_each(|topic| put_text(out, topic));
+            out.put_u16(*replicas);
+        }
+    }
+}
+
+fn get_goal(body: &mut Bytes) -> Option<Goal> {
+    Some(match body.try_get_u8().ok()? {
+        1 => Goal::Drain { node: body.try_get_i32().ok()? },
+        2 => Goal::Decommission { node: body.try_get_i32().ok()? },
+        3 => Goal::Rebalance,
+        4 => Goal::SetReplicas {
+            topics: (0..body.try_get_u32().ok()?).map(|_| get_text(body)).collect::<Option<_>>()?,
+            replicas: body.try_get_u16().ok()?,
+        },
+        _ => return None,
+    })
 }
 
 fn decode_remote_pointer(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -988,9 +1156,39 @@ mod tests {
         ]
     }
 
+    fn added_in_version_5() -> Vec<MetadataRecord> {
+        let topic_id = Uuid([1; 16]);
+        let operation = |goal| MetadataRecord::Operation {
+            id: 4,
+            definition: Definition { goal, cause: Some("skew".to_owned()), started_ms: 5, voters: 3 },
+        };
+        let progress = Progress {
+            state: OperationState::Cancelled,
+            throttle: 6,
+            done: Work { moves: 7, bytes: 8 },
+            queued: Work { moves: 9, bytes: 10 },
+            has_changed_voters: true,
+            ended_ms: 11,
+            outcome: Some("replaced".to_owned()),
+        };
+        vec![
+            operation(Goal::Drain { node: 1 }),
+            operation(Goal::Decommission { node: 2 }),
+            operation(Goal::Rebalance),
+            operation(Goal::SetReplicas { topics: vec!["orders".to_owned()], replicas: 3 }),
+            MetadataRecord::OperationProgress { id: 4, progress },
+            MetadataRecord::Move { topic_id, partition: 2, state: Some(ActiveMove { from: vec![3, 1], bytes: 9 }) },
+            MetadataRecord::Move { topic_id, partition: 2, state: None },
+            MetadataRecord::NodeMode { id: 1, mode: Some(NodeMode::Drained) },
+            MetadataRecord::NodeMode { id: 1, mode: Some(NodeMode::Decommissioned) },
+            MetadataRecord::NodeMode { id: 1, mode: None },
+            MetadataRecord::PinPartitions { topic_id, partitions: vec![0, 2] },
+        ]
+    }
+
     #[test]
     fn records_round_trip() {
-        let records = [one_of_each(), added_in_version_3(), added_in_version_4()].concat();
+        let records = [one_of_each(), added_in_version_3(), added_in_version_4(), added_in_version_5()].concat();
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
@@ -1005,6 +1203,8 @@ mod tests {
         crate::link::samples::check_golden_bytes("v3/metadata-records", crate::version::Version::V3, &samples);
         let samples: Vec<_> = added_in_version_4().into_iter().map(sample).collect();
         crate::link::samples::check_golden_bytes("v4/metadata-records", crate::version::Version::V4, &samples);
+        let samples: Vec<_> = added_in_version_5().into_iter().map(sample).collect();
+        crate::link::samples::check_golden_bytes("v5/metadata-records", crate::version::Version::V5, &samples);
     }
 
     #[test]

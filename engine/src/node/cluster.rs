@@ -300,7 +300,7 @@ impl Core {
             }
         };
         or(
-            or(publish, forward),
+            or(or(publish, forward), member.report_load(async || self.load_report().await)),
             or(
                 self.maintain_node_info(&member, DiskGeneration::new(self.io(), &data_dir)),
                 or(health::monitor(self, &member, &vote, &events), vote.maintain()),

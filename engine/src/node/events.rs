@@ -1,9 +1,9 @@
 //! The log of cluster events. Every node logs the changes that it sees in the metadata, so the log of any surviving node
 //! explains a failure.
 //!
-//! Events come from comparing consecutive metadata images. Changes of brokers, voters, features and topics are logged
-//! at once. Changes of leaders and ISRs are counted, and [`EventLog::log_partition_changes`] logs one summary for all of
-//! them. The number of lines therefore does not grow with the number of partitions.
+//! Events come from comparing consecutive metadata images. Changes of brokers, voters, features, operations and topics
+//! are logged at once. Changes of leaders and ISRs are counted, and [`EventLog::log_partition_changes`] logs one summary
+//! for all of them. The number of lines therefore does not grow with the number of partitions.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,6 +14,7 @@ use crate::io::YieldBudget;
 use crate::metadata::brokers::{Broker, FenceReason};
 use crate::metadata::features::{self, CORELOG_VERSION};
 use crate::metadata::image::Topic;
+use crate::metadata::operations::{Operation, OperationState, Progress};
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataDelta, MetadataImage};
 
@@ -96,6 +97,7 @@ impl EventLog {
         }
         log_voters(before, after);
         log_features(before, after);
+        log_operations(before, after);
         let mut topics = TopicChanges::default();
         for id in &delta.topics {
             let (old, new) = (before.topics.get(id), after.topics.get(id));
@@ -269,6 +271,40 @@ fn log_voters(before: &MetadataImage, after: &MetadataImage) {
             _ => "votes with a new disk in",
         };
         tracing::info!(?voters, "node {id} {event} the controller quorum");
+    }
+}
+
+fn log_operations(before: &MetadataImage, after: &MetadataImage) {
+    for Operation { id, definition, progress } in after.operations.all.values() {
+        let (old, goal) = (before.operations.all.get(id).map(|old| &old.progress), &definition.goal);
+        let Progress { state, throttle, done, queued, outcome, .. } = progress;
+        match (old, &definition.cause) {
+            (None, None) => tracing::info!(id, moves = queued.moves, bytes = queued.bytes, "started the {goal}"),
+            (None, Some(cause)) => tracing::info!(
+                id,
+                moves = queued.moves,
+                bytes = queued.bytes,
+                "the automatic balancer started a {goal}: {cause}"
+            ),
+            (Some(old), _) if old.throttle != *throttle => {
+                tracing::info!(id, throttle, "changed the throttle of the {goal}")
+            }
+            (Some(_), _) => {}
+        }
+        let (moves, bytes) = (done.moves, done.bytes);
+        let outcome = outcome.as_ref().map(|outcome| format!(": {outcome}")).unwrap_or_default();
+        match state {
+            _ if old.is_some_and(|old| old.state == *state) => {}
+            OperationState::Running => {}
+            OperationState::Done => tracing::info!(id, moves, bytes, "finished the {goal}{outcome}"),
+            OperationState::Cancelled => tracing::info!(id, moves, bytes, "cancelled the {goal}{outcome}"),
+            OperationState::Failed => tracing::warn!(id, moves, bytes, "the {goal} failed{outcome}"),
+        }
+    }
+    for id in before.operations.modes.keys().filter(|id| !after.operations.modes.contains_key(id)) {
+        if before.operations.is_decommissioned(*id) || after.brokers.contains_key(id) {
+            tracing::info!("node {id} was undrained and can lead partitions and receive replicas");
+        }
     }
 }
 

@@ -25,6 +25,7 @@ mod kafka_storage;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
+mod operations;
 mod recovery;
 pub mod remote_admin;
 pub mod share_groups;

@@ -417,7 +417,7 @@ impl<'a> EventLoop<'a> {
             Message::Snapshot(part) => active.receive_snapshot_part(part)?,
             Message::Request(request) if active.term().is_some() => {
                 // The first copy of a large reply may still be on its way.
-                let cached = publisher.on_request(from, request, active);
+                let cached = publisher.on_request(from, request, active, &self.member.driver);
                 if let Some(reply) = cached.filter(|reply| !self.peers.has_reply_backlog(from, reply.class())) {
                     self.peers.reply(from, reply.clone());
                 }
@@ -427,11 +427,8 @@ impl<'a> EventLoop<'a> {
                 self.peers.set_address_book(self.address_book(active.image()));
             }
             Message::Request(_) | Message::Welcome(..) | Message::Voters(..) => {}
-            Message::ControllerHeartbeat(_) | Message::Reply(..) => {
-                unreachable!(
-                    "a controller heartbeat or reply reached the quorum event loop, but should have been handled \
-                     on receipt"
-                )
+            Message::ControllerHeartbeat(_) | Message::Reply(..) | Message::RequestLoad(_) | Message::Load(..) => {
+                unreachable!("a message reached the quorum event loop, but should have been handled on receipt")
             }
         }
         Ok(())
@@ -567,6 +564,14 @@ impl<'a> EventLoop<'a> {
 
     fn send_to_peers(&self, Components { voter, active, publisher, .. }: &mut Components) {
         active.rejected.drain(..).for_each(|(to, reason)| self.peers.reply(to, Message::NotRegistered(reason)));
+        for (to, reply) in self.member.driver.take_replies() {
+            publisher.hold(to, active.image().offset, reply);
+        }
+        if let Some((to, number, report)) = self.member.load_report.take()
+            && !self.peers.has_send_backlog(to, TrafficClass::Admin)
+        {
+            self.peers.send(to, Message::Load(number, report));
+        }
         let has_backlog = |to| self.peers.has_reply_backlog(to, TrafficClass::Log);
         let metadata = if voter.leads_with(active.image()) {
             publisher.metadata_to_send(active, voter.log(), has_backlog)

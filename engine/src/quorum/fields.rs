@@ -8,6 +8,8 @@ use crate::controller::brokers::{Fencing, Registration, SuspectLogs};
 use crate::controller::elections::{ElectionType, Reassignment};
 use crate::controller::features::FeatureUpdate;
 use crate::controller::node_info::NodeAnnouncement;
+use crate::controller::operations::load::LoadReport;
+use crate::controller::operations::steps::{Move, Step};
 use crate::controller::quotas::QuotaAlteration;
 use crate::controller::scram::{SaltedPassword, ScramAlteration};
 use crate::controller::sessions::Heartbeat;
@@ -24,6 +26,7 @@ use crate::metadata::acls::{
 use crate::metadata::brokers::{Broker, FenceReason, NodeInfo, Voter};
 use crate::metadata::configs::ConfigType;
 use crate::metadata::configs::broker_configs::ConfigSource;
+use crate::metadata::operations::{Goal, OperationState, Work};
 use crate::metadata::partitions::IsrChange;
 use crate::metadata::records::encode_all;
 use crate::metadata::scram::Secret;
@@ -63,6 +66,8 @@ variants!(ControllerRequest {
     #[since(V3)] 31 => ChangeRemote(changes),
     #[since(V3)] 32 => RestoreRemote(restore),
     #[since(V4)] 33 => UnregisterController(id),
+    #[since(V5)] 34 => Operate(step),
+    #[since(V5)] 35 => Operations(json),
 });
 
 variants!(ControllerReply {
@@ -83,7 +88,24 @@ variants!(ControllerReply {
     15 => AlterClientQuotas(results),
     16 => AlterUserScramCredentials(results),
     17 => UpdateFeatures(result),
+    #[since(V5)] 18 => Operations(result),
 });
+
+variants!(Step {
+    1 => Start { goal, cause, throttle, queued, now_ms },
+    2 => Advance { id, start, revert, queued },
+    3 => MoveLeaders,
+    4 => AddVoter(id, node, voter),
+    5 => RemoveVoter(id, node),
+    6 => End { id, state, outcome, now_ms },
+    7 => SetThrottle(id, throttle),
+    8 => Undrain(node, now_ms),
+});
+variants!(Goal { 1 => Drain { node }, 2 => Decommission { node }, 3 => Rebalance, 4 => SetReplicas { topics, replicas } });
+variants!(OperationState { 0 => Running, 1 => Done, 2 => Cancelled, 3 => Failed });
+fields!(Move { id, from, to, bytes });
+fields!(Work { moves, bytes });
+fields!(LoadReport { disk, sizes });
 
 fields!(NewTopic { name, partitions, replication_factor, assignments, configs });
 fields!(TopicName { name, id });

@@ -1,8 +1,9 @@
 //! A node's membership in the controller quorum. The member bootstraps or joins the cluster, replicates the metadata,
 //! votes if it is a voter, and keeps its broker registered.
 //!
-//! It consists of three tasks. The event loop (`super::event_loop`) may wait for the disk. The other two never do:
-//! one sends the node's heartbeats, and one forwards its controller requests (`super::forwarder`).
+//! It consists of four tasks. The event loop (`super::event_loop`) may wait for the disk. The others never do: one sends
+//! the node's heartbeats, one forwards its controller requests (`super::forwarder`), and one drives the cluster's
+//! operations while the node is the active controller (`super::driver`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,12 +18,14 @@ use futures_lite::future::or;
 
 use super::bootstrap::{BootstrapRecord, Identity};
 use super::cluster_id::ChosenClusterId;
+use super::driver::{Driver, DriverInbox};
 use super::event_loop::EventLoop;
 use super::forwarder::{ControllerContact, Forwarder};
 pub use super::message::Lease;
 use super::message::{ControllerHeartbeat, Message, NodeHeartbeat};
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
 use crate::controller::brokers::{Registration, SuspectLogs};
+use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
@@ -164,6 +167,13 @@ pub struct Member {
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
     forward_notify: Notify,
+
+    pub(super) driver: DriverInbox,
+    /// The unanswered request for a load report: the controller's node id and the request's number.
+    load_request: Cell<Option<(i32, u64)>>,
+    load_notify: Notify,
+    /// The answer to that request, until the event loop sends it.
+    pub(super) load_report: Cell<Option<(i32, u64, LoadReport)>>,
 }
 
 impl Member {
@@ -200,7 +210,8 @@ impl Member {
             assert!(self.joined.borrow().is_none(), "a quorum member must join its cluster only once");
             self.joined.replace(Some(Joined { sender: peers.identity(), directory_id, incarnations }));
             self.changed.notify();
-            or(event_loop.run(log), self.node_heartbeat(&io, &config, &peers)).await
+            let driver = Driver::new(&self, &io, &config.settings, &peers);
+            or(event_loop.run(log), or(self.node_heartbeat(&io, &config, &peers), driver.run())).await
         };
         let too_old = async { Err(io::Error::other(peers.too_old().await)) };
         or(participate, or(self.forward(&io, &peers), too_old)).await
@@ -243,6 +254,20 @@ impl Member {
     pub fn request(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
         self.forward_notify.notify();
         self.forwarder.borrow_mut().submit(io.now(), request)
+    }
+
+    /// Waits until the image meets `condition`. It is checked at every change and every controller heartbeat.
+    pub(super) async fn wait_for(&self, condition: impl Fn(&MetadataImage) -> bool) {
+        self.changed.wait_until(|| condition(&self.image()).then_some(())).await;
+    }
+
+    /// Task that answers the active controller's requests for a load report with the result of `measure`.
+    pub(crate) async fn report_load(&self, measure: impl AsyncFn() -> Option<LoadReport>) {
+        loop {
+            let (controller, number) = self.load_notify.wait_until(|| self.load_request.take()).await;
+            self.load_report.set(measure().await.map(|report| (controller, number, report)));
+            self.notify.notify();
+        }
     }
 
     /// Waits until this node has applied everything that an active controller reported as committed, including the
@@ -388,6 +413,13 @@ impl Member {
                 self.forwarder.borrow_mut().on_reply(number, offset, reply);
                 return self.forward_notify.notify();
             }
+            Event::Message(from, Message::RequestLoad(number), _) => {
+                self.load_request.set(Some((from.node_id, number)));
+                return self.load_notify.notify();
+            }
+            Event::Message(from, Message::Load(number, report), _) => {
+                return self.driver.on_load_report(from.node_id, number, report);
+            }
             Event::Message(_, Message::Raft(ref message, _), bytes) => {
                 self.committed_by_raft.update(|known| known.max(message.commit));
                 bytes
@@ -461,6 +493,10 @@ impl Member {
         let mut was_registered = false;
         loop {
             let (seen, image, is_registered) = (self.heartbeat_notify.generation(), self.image(), self.is_registered());
+            if was_registered && image.operations.is_decommissioned(broker) {
+                let reason = format!("node {broker} was decommissioned and stops; its data directory can be deleted");
+                return Err(io::Error::other(reason));
+            }
             if was_registered && !is_registered {
                 let reason = format!(
                     "this process is no longer registered as broker {broker}: another process has taken that \

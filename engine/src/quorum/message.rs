@@ -8,6 +8,7 @@ use raft::eraftpb::MessageType;
 
 use super::bootstrap::{BootstrapRecord, Hello};
 use crate::controller::brokers::Registration;
+use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::Heartbeat;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::Instant;
@@ -55,6 +56,10 @@ pub(super) enum Message {
     /// Tells a node with outdated metadata who the current voters are, so that it can find the active controller. Holds
     /// the sender's metadata offset, and the voters' addresses by node id.
     Voters(i64, BTreeMap<i32, String>),
+    /// Asks a broker for a load report. The number identifies the request.
+    RequestLoad(u64),
+    /// A broker's load report, with the number of the request.
+    Load(u64, LoadReport),
 }
 variants!(Message {
     1 => Hello(hello),
@@ -69,6 +74,8 @@ variants!(Message {
     10 => Request(request),
     11 => Reply(number, offset, reply),
     12 => Voters(offset, addresses),
+    #[since(V5)] 13 => RequestLoad(number),
+    #[since(V5)] 14 => Load(number, report),
 });
 
 impl PeerMessage for Message {
@@ -81,14 +88,15 @@ impl PeerMessage for Message {
             Message::Reply(_, _, ControllerReply::AlterPartitions(_) | ControllerReply::AllocateProducerIds(_)) => {
                 TrafficClass::Log
             }
-            // A registration can list every partition of the broker.
-            Message::Reply(..) | Message::Register(..) => TrafficClass::Admin,
+            // A registration or a load report can list every partition of the broker.
+            Message::Reply(..) | Message::Register(..) | Message::Load(..) => TrafficClass::Admin,
             Message::Hello(_)
             | Message::Welcome(..)
             | Message::Raft(..)
             | Message::NodeHeartbeat(_)
             | Message::ControllerHeartbeat(_)
             | Message::NotRegistered(_)
+            | Message::RequestLoad(_)
             | Message::Voters(..) => TrafficClass::Control,
         }
     }

@@ -10,6 +10,7 @@
 mod active;
 pub mod bootstrap;
 pub mod cluster_id;
+mod driver;
 mod event_loop;
 mod fields;
 mod forwarder;

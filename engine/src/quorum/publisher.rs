@@ -13,9 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::active::{QuorumController, Requester};
+use super::driver::DriverInbox;
 use super::message::{ForwardedRequest, Message, NodeHeartbeat, SnapshotPart};
 use super::snapshot_batches;
 use super::storage::raft_log::RaftLog;
+use crate::controller::operations::steps::Step;
 use crate::controller::voters::{AUTO_REPLACE_DISK, NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};
@@ -134,13 +136,14 @@ impl Publisher {
         self.peers.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
     }
 
-    /// Queues a request for the controller unless it is a duplicate. For a duplicate, returns the cached reply if there
-    /// is one.
+    /// Queues a request for the controller or for the driver of operations, unless it is a duplicate. For a duplicate,
+    /// returns the cached reply if there is one.
     pub(super) fn on_request(
         &mut self,
         from: Sender,
         forwarded: ForwardedRequest,
         active: &mut QuorumController,
+        driver: &DriverInbox,
     ) -> Option<&Message> {
         let it = self.peers.get_mut(&from.incarnation)?;
         it.oldest = it.oldest.max(forwarded.oldest);
@@ -152,6 +155,10 @@ impl Publisher {
             return self.peers[&from.incarnation].requests.get(&forwarded.number)?.as_ref();
         }
         it.requests.insert(forwarded.number, None);
+        if let ControllerRequest::Operations(json) = forwarded.request {
+            driver.submit((from, forwarded.number), json);
+            return None;
+        }
         match self.check_voter_change(&forwarded.request, active) {
             Ok(()) => active.enqueue((from, forwarded.number), forwarded.request),
             Err(reason) => self.hold((from, forwarded.number), -1, forwarded.request.rejected(&reason)),
@@ -168,7 +175,7 @@ impl Publisher {
                 .check_restoration(*id, voter, active)
                 .map_err(|reason| ApiError::new(ErrorCode::InvalidRequest, reason));
         }
-        if let ControllerRequest::RemoveVoter(id, _) = request {
+        if let ControllerRequest::RemoveVoter(id, _) | ControllerRequest::Operate(Step::RemoveVoter(_, id)) = request {
             let remaining: Vec<Uuid> =
                 image.voters.iter().filter(|(other, _)| *other != id).map(|(_, it)| it.directory_id).collect();
             let alive = remaining.iter().filter_map(|id| self.alive(*id)).count();
@@ -177,7 +184,11 @@ impl Publisher {
                 .then_some(())
                 .ok_or(ApiError::new(ErrorCode::RequestTimedOut, reason));
         }
-        let ControllerRequest::AddVoter(id, voter) = request else { return Ok(()) };
+        let (ControllerRequest::AddVoter(id, voter) | ControllerRequest::Operate(Step::AddVoter(_, id, voter))) =
+            request
+        else {
+            return Ok(());
+        };
         let reason = match self.newest(*id) {
             _ if image.voters.contains_key(id) => return Ok(()),
             Some(it) if it.node_heartbeat.directory_id != voter.directory_id => {

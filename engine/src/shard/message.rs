@@ -50,6 +50,9 @@ pub enum Request {
     LogState(LogStateRequest),
     /// From a leader: waits until this broker's `follower.replication.throttled.rate` allows that many more bytes.
     AcquireFollowerRate(u64),
+    /// From a leader: waits until the throttle of the running operation lets this broker receive that many more bytes.
+    /// The reply is [`Reply::AcquireFollowerRate`].
+    AcquireMoveRate(u64),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
     /// Reports batches whose verification has failed with a retriable error, so that the partitions let no later batch
@@ -137,6 +140,7 @@ impl Request {
             Request::RemoteStatus
             | Request::FetchSession(_)
             | Request::AcquireFollowerRate(_)
+            | Request::AcquireMoveRate(_)
             | Request::LogSizes
             | Request::Disk(_)
             | Request::Apply(..)

@@ -450,6 +450,14 @@ impl Shard {
                     reply.send(Reply::AcquireFollowerRate)
                 });
             }
+            Request::AcquireMoveRate(bytes) => {
+                let context = self.context.clone();
+                io.spawn(Class::Replication, async move {
+                    let rate = || replicas::throttles::move_rate(&context);
+                    context.rate_limiters.received_moves.acquire(&context.io, bytes, rate).await;
+                    reply.send(Reply::AcquireFollowerRate)
+                });
+            }
             Request::VerifyTransactions(parts) => {
                 self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }

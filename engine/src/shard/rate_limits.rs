@@ -13,6 +13,9 @@ pub(crate) struct NodeRateLimiters {
     /// For `leader.replication.throttled.rate`.
     pub(super) leader: SharedRateLimiter,
     followers: Mutex<BTreeMap<i32, Arc<SharedRateLimiter>>>,
+    /// For the throttle of an operation: the bytes that this broker sends, and those that it receives.
+    pub(super) sent_moves: SharedRateLimiter,
+    pub(super) received_moves: SharedRateLimiter,
     /// For `log.cleaner.io.max.bytes.per.second`.
     pub(super) cleaner: SharedRateLimiter,
     /// For `replica.alter.log.dirs.io.max.bytes.per.second`.

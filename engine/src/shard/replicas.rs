@@ -286,7 +286,15 @@ impl Shard {
             true => Throttles::default(),
             false => cluster.throttled_replicas.borrow_mut().get(topic, id.partition, own, broker),
         };
-        let link = |broker: &i32| Some(FollowerLink::new(self.link_for(image, *broker, id)?, throttles(*broker)));
+        let is_moving = |broker: &i32| {
+            state.adding.contains(broker)
+                && !state.isr.contains(broker)
+                && image.operations.moves.contains_key(&(id.topic_id, id.partition))
+        };
+        let link = |broker: &i32| {
+            let throttles = Throttles { is_move: is_moving(broker), ..throttles(*broker) };
+            Some(FollowerLink::new(self.link_for(image, *broker, id)?, throttles))
+        };
         replicated.followers = followers.filter_map(link).collect();
         // Keep the log if a leader of this epoch has already sent it records: a later image makes this broker a replica
         // again, and it may be electable because of them.

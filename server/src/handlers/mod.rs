@@ -17,6 +17,7 @@ mod loggers;
 pub mod logs;
 pub mod metadata;
 pub mod offsets;
+pub mod operations;
 pub mod produce;
 pub mod producer_ids;
 pub mod quorum;

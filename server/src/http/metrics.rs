@@ -210,6 +210,14 @@ impl Renderer<'_> {
         self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
         let help = "Replicas on this broker that have yet to join their ISR. Reassignments do not count.";
         self.gauge("corelog_out_of_sync_replicas", help, |core| &core.replication.out_of_sync_replicas);
+        let help = "Partitions that a decommission, a rebalance or a change of the replica count is moving. Only the \
+                    active controller reports this.";
+        self.gauge("corelog_moving_partitions", help, |core| &core.replication.moving_partitions);
+        let help = "Partitions that the running operation is moving or has yet to move. Only the active controller \
+                    reports this.";
+        self.gauge("corelog_moves_remaining", help, |core| &core.replication.moves_left);
+        let help = "Bytes that the running operation has yet to copy. Only the active controller reports this.";
+        self.gauge("corelog_move_remaining_bytes", help, |core| &core.replication.move_bytes_left);
         let help = "1 if this node should vote in the controller quorum but cannot, as after a disk replacement, \
                     otherwise 0.";
         self.gauge("corelog_vote_missing", help, |core| &core.replication.is_vote_missing);

@@ -172,6 +172,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::ChangeRemote(_)
         | R::RestoreRemote(_)
         | R::MaintainPartitions
+        | R::Operate(_)
+        | R::Operations(_)
         | R::AnnounceNode(_)
         | R::InitScram { .. }
         | R::DescribeQuorum => unreachable!(
@@ -219,6 +221,7 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
         | R::RegisterBroker(_)
         | R::JoinCluster(_)
         | R::Pending(_)
+        | R::Operations(_)
         | R::AlterPartitions(_)
         | R::DescribeQuorum(_) => {
             unreachable!(

@@ -367,6 +367,8 @@ pub const MAX_VERSION: &str = "corelog.version.max";
 /// Kafka's internal configs, its newer configs for features that Corelog does not have, and Corelog's own, sorted by
 /// name. DescribeConfigs lists them only when they are set.
 pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
+    def("auto.balancer.enable", T::Boolean, Some("false"), V::Any, Dynamic),
+    def("balancer.throttled.rate", T::Long, Some("104857600"), V::AtLeast(0), Dynamic),
     def("controller.auto.replace.disk", T::Boolean, Some("false"), V::Any, Fixed),
     def("controller.performance.always.log.threshold.ms", T::Long, Some("2000"), V::AtLeast(0), Fixed),
     def("controller.performance.sample.period.ms", T::Long, Some("60000"), V::AtLeast(100), Fixed),

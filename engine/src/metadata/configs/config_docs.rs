@@ -14,12 +14,23 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "The authorizer. Empty disables authorization; the class name of Kafka's StandardAuthorizer enables ACLs.",
     ),
     (
+        "auto.balancer.enable",
+        "Whether the active controller starts a rebalance by itself when the nodes are unevenly loaded. It pauses while \
+         a node is down or another reassignment runs, and never moves a partition that was assigned explicitly. Set it \
+         for the whole cluster.",
+    ),
+    (
         "auto.create.topics.enable",
         "Whether a missing topic is created when a client requests its metadata and allows automatic creation.",
     ),
     (
         "auto.leader.rebalance.enable",
         "Whether partition leadership automatically moves back to the preferred replicas.",
+    ),
+    (
+        "balancer.throttled.rate",
+        "The bytes per second that each broker sends, and receives, for a decommission, a rebalance or a change of the \
+         replica count that was started without a throttle of its own. 0 means no limit. Set it for the whole cluster.",
     ),
     ("broker.heartbeat.interval.ms", "The interval between a broker's heartbeats to the controllers."),
     ("broker.id", "The id of this broker. An older name for node.id."),

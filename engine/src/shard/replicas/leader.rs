@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_lite::future::zip;
 
 use super::links::{Frame, Link};
-use super::throttles::{Credit, Throttles, acquire_follower_rate, follower_rate, leader_rate};
+use super::throttles::{Backlog, Credit, Throttles, acquire_follower_rate, follower_rate, leader_rate, move_rate};
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
@@ -47,6 +47,7 @@ type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 pub(super) struct FollowerLink {
     pub link: Rc<Link>,
     throttles: Throttles,
+    backlog: Cell<Backlog>,
     /// The number of offsets by which the follower trails in this partition. The connection's lag metric is the sum of
     /// these values over its partitions.
     lag: Cell<i64>,
@@ -54,7 +55,7 @@ pub(super) struct FollowerLink {
 
 impl FollowerLink {
     pub(super) fn new(link: Rc<Link>, throttles: Throttles) -> FollowerLink {
-        FollowerLink { link, throttles, lag: Cell::new(0) }
+        FollowerLink { link, throttles, backlog: Cell::default(), lag: Cell::new(0) }
     }
 
     /// Updates the lag metric: the follower now trails by `lag` offsets.
@@ -75,6 +76,14 @@ enum SendOutcome {
     Bytes(usize),
     NotInMemory,
     Throttled,
+}
+
+/// The bytes of one send from segments.
+#[derive(Default)]
+struct Sent {
+    bytes: usize,
+    /// The part that counts against the throttle of an operation.
+    move_bytes: usize,
 }
 
 impl Shard {
@@ -109,7 +118,7 @@ impl Shard {
         let Some((offsets, throttles)) = self.to_send(link, id) else { return SendOutcome::Nothing };
         let chunks = match offsets.is_empty() {
             true => Some(Vec::new()),
-            false if throttles.leader_side || throttles.follower_side => return SendOutcome::Throttled,
+            false if throttles != Throttles::default() => return SendOutcome::Throttled,
             false => self.context.partitions.borrow()[&id].log.borrow().read_for_follower(offsets.clone(), max_bytes),
         };
         let Some(chunks) = chunks else { return SendOutcome::NotInMemory };
@@ -123,10 +132,28 @@ impl Shard {
         let partition = partitions.get(&id)?;
         let it = partition.replicated.as_ref()?;
         let follower = it.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))?;
-        Some((
-            it.replica.to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?,
-            follower.throttles,
-        ))
+        let offsets = it.replica.to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?;
+        let is_move = follower.throttles.is_move && follower.backlog.get().is_throttled(offsets.start);
+        Some((offsets, Throttles { is_move, ..follower.throttles }))
+    }
+
+    /// Notes that `bytes` with the offsets `sent` went to the follower, and returns the part that counts against the
+    /// throttle of an operation. `durable_end` is that of the log before the batches were read.
+    fn charge_move(&self, link: &Link, id: PartitionId, sent: Range<i64>, bytes: usize, durable_end: i64) -> usize {
+        let partitions = self.context.partitions.borrow();
+        let Some(partition) = partitions.get(&id) else { return 0 };
+        let mut followers = partition.replicated.iter().flat_map(|it| &it.followers);
+        let Some(follower) = followers.find(|it| std::ptr::eq(&*it.link, link)) else { return 0 };
+        let (mut backlog, end) = (follower.backlog.get(), sent.end);
+        if !follower.throttles.is_move || !backlog.is_throttled(sent.start) {
+            return 0;
+        }
+        let charged = backlog.charge(sent, bytes, durable_end..partition.log.borrow().log_end_offset());
+        follower.backlog.set(backlog);
+        if !backlog.is_throttled(end) {
+            link.due.push(id);
+        }
+        charged
     }
 
     /// Adds one partition's batches, `chunks`, to `appends`, the replication message being built for a follower.
@@ -197,10 +224,11 @@ impl Shard {
     /// allow. Runs for as long as the connection lasts.
     pub(super) async fn send_throttled(self: &Rc<Shard>, link: &Link) -> io::Result<()> {
         let (context, mut leader_credit, mut follower_credit) = (&*self.context, Credit::default(), Credit::default());
+        let (mut sender_credit, mut receiver_credit) = (Credit::default(), Credit::default());
         loop {
             link.throttled.wait_non_empty().await;
             let Some(id) = link.throttled.pop() else { continue };
-            let Some((_, Throttles { leader_side, follower_side })) = self.to_send(link, id) else { continue };
+            let Some((_, Throttles { leader_side, follower_side, is_move })) = self.to_send(link, id) else { continue };
             let from_leader = async |bytes| {
                 context.rate_limiters.leader.acquire(&context.io, bytes, || leader_rate(context)).await;
                 true
@@ -217,17 +245,35 @@ impl Shard {
                 leader_credit.available(leader_side.then(|| leader_rate(context)), from_leader),
                 follower_credit.available(follower_side.then(|| follower_rate(context, link.broker)), from_follower),
             );
+            let from_sender = async |bytes| {
+                context.rate_limiters.sent_moves.acquire(&context.io, bytes, || move_rate(context)).await;
+                true
+            };
+            let from_receiver = async |bytes| {
+                let reply = self.send_to_broker(link.broker, id, Request::AcquireMoveRate(bytes)).await;
+                matches!(reply, Some(Reply::AcquireFollowerRate))
+            };
+            let rate = is_move.then(|| move_rate(context));
+            let allowed_move =
+                zip(sender_credit.available(rate, from_sender), receiver_credit.available(rate, from_receiver));
             // Without credit, the next tick queues the partition again.
-            let (Some(by_leader), Some(by_follower)) = allowed.await else { continue };
+            let ((Some(by_leader), Some(by_follower)), (Some(by_sender), Some(by_receiver))) =
+                zip(allowed, allowed_move).await
+            else {
+                continue;
+            };
             link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
-            let sent = self.send_piece(link, id, CATCH_UP_READ_BYTES.min(by_leader).min(by_follower)).await;
-            leader_credit.spend(sent);
-            follower_credit.spend(sent);
+            let max_bytes = CATCH_UP_READ_BYTES.min(by_leader).min(by_follower).min(by_sender).min(by_receiver);
+            let sent = self.send_piece(link, id, max_bytes).await;
+            leader_credit.spend(sent.bytes);
+            follower_credit.spend(sent.bytes);
+            sender_credit.spend(sent.move_bytes);
+            receiver_credit.spend(sent.move_bytes);
         }
     }
 
-    /// Sends a partition's next durable batches: up to `max_bytes`, but at least one. Returns the bytes sent.
-    async fn send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> usize {
+    /// Sends a partition's next durable batches: up to `max_bytes`, but at least one.
+    async fn send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> Sent {
         let sent = self.try_send_piece(link, id, max_bytes).await.unwrap_or_else(|error| {
             tracing::error!(
                 partition = %self.context.partition_name(id),
@@ -237,14 +283,14 @@ impl Shard {
             self.with_replica(id, |it, _| {
                 it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
             });
-            0
+            Sent::default()
         });
         self.context.io.yield_now().await;
         sent
     }
 
-    async fn try_send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> io::Result<usize> {
-        let Some((offsets, _)) = self.to_send(link, id) else { return Ok(0) };
+    async fn try_send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> io::Result<Sent> {
+        let Some((offsets, _)) = self.to_send(link, id) else { return Ok(Sent::default()) };
         let (log, epoch) = self
             .context
             .partitions
@@ -252,23 +298,28 @@ impl Shard {
             .get(&id)
             .map(|it| (it.log.clone(), it.epoch_if_leader()))
             .expect("a partition with batches to send must exist");
-        let end = offsets.end.min(log.borrow().durable_end_offset());
+        let durable_end = log.borrow().durable_end_offset();
+        let end = offsets.end.min(durable_end);
         // Not durable yet. The next tick queues the partition again.
         if end <= offsets.start {
-            return Ok(0);
+            if !offsets.is_empty() {
+                self.charge_move(link, id, offsets.start..offsets.start, 0, durable_end);
+            }
+            return Ok(Sent::default());
         }
         let found = self.fetcher.read_log_at_low_priority(&log, offsets.start, end, max_bytes, true).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
-            return Ok(0);
+            return Ok(Sent::default());
         }
         let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
         let ReadOutcome::Batches(chunks) = found? else { return Err(corrupt()) };
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(corrupt)?;
+        let sent_end = appends.last().map_or(offsets.start, |(_, (append, _))| append.to);
         self.push_appends(link, appends);
-        Ok(bytes)
+        Ok(Sent { bytes, move_bytes: self.charge_move(link, id, offsets.start..sent_end, bytes, durable_end) })
     }
 
     /// Handles a follower's response to an append.

@@ -40,6 +40,7 @@ pub(super) enum RpcRequest {
     LogState(LogStateRequest),
     ListOffsets(Vec<ListOffset>),
     AcquireFollowerRate(u64),
+    AcquireMoveRate(u64),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -50,6 +51,7 @@ variants!(RpcRequest {
     #[since(V3)] 6 => LogState(request),
     #[since(V4)] 7 => ListOffsets(parts),
     #[since(V4)] 8 => AcquireFollowerRate(bytes),
+    #[since(V5)] 9 => AcquireMoveRate(bytes),
 });
 
 /// The response to an `RpcRequest`.
@@ -100,6 +102,7 @@ impl RpcRequest {
             Request::LogState(request) => RpcRequest::LogState(request),
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
+            Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -131,6 +134,7 @@ impl RpcRequest {
             RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
+            RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }

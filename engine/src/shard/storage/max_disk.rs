@@ -82,9 +82,14 @@ impl MaxDisk {
     /// deleted.
     pub(super) fn low_water_of(self, bytes: u64) -> u64 {
         match self {
-            MaxDisk::Percent(_) => self.bytes_on(bytes) / 100 * LOW_WATER_PERCENT,
+            MaxDisk::Percent(_) => MaxDisk::low_water(self.bytes_on(bytes)),
             MaxDisk::Bytes(_) => bytes,
         }
+    }
+
+    /// Returns the usage above which old segments are deleted under a `limit`. Both are in bytes.
+    pub(crate) fn low_water(limit: u64) -> u64 {
+        limit / 100 * LOW_WATER_PERCENT
     }
 }
 

@@ -16,6 +16,7 @@ mod limits;
 mod loading;
 pub(super) mod markers;
 mod snapshot_mark;
+pub(super) mod trimming;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,7 +26,6 @@ use std::time::Duration;
 
 use super::context::ShardContext;
 use super::fetch::Fetcher;
-use super::maintenance::delete_records::RecordDeleter;
 use super::message::{PartitionId, Reply, VerificationGuard};
 use super::partition::Partition;
 use super::reply::ReplyTo;
@@ -51,6 +51,8 @@ use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
 use crate::version::Version;
 use admission::{RegexLookups, WaitQueue};
+use limits::ExistingClientReserve;
+use trimming::LogTrimmer;
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;
@@ -65,19 +67,11 @@ const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
 /// If the request has already changed the coordinator's in-memory state, the change cannot be persisted. The
 /// coordinator is then reloaded from its log.
 const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for deleting obsolete records from a coordinator's log. The deletion is complete once the new log start
-/// offset is durable.
-const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The broker config for the time between a coordinator's snapshot and the deletion of the records before it.
-const MIN_RETENTION_MS: &str = "internal.topic.min.retention.ms";
 /// Delay before a coordinator retries work that it could not do because the journal (write-ahead log) was full.
 const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If the coordinators' timeout check runs this late, the core is assumed to have been paused. Expiry is then postponed
 /// by the same duration, so that heartbeats that arrived during the pause are handled first.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// Reserves 1/16 of coordinator memory for existing consumer groups and transactional ids, so that new ones cannot
-/// starve them. Groups and transactions have separate memory limits, each with its own reserve.
-const EXISTING_RESERVE_DIVISOR: usize = 16;
 /// Upper limit on the size of a batch header plus one record's framing and snapshot mark (excluding key and value), in
 /// bytes.
 const BATCH_OVERHEAD: usize = 128;
@@ -88,7 +82,8 @@ pub(crate) struct Coordinators {
     health: Rc<DiskHealth>,
     housekeeper: Rc<Housekeeper>,
     fetcher: Rc<Fetcher>,
-    deleter: Rc<RecordDeleter>,
+    trimmer: Rc<LogTrimmer>,
+    reserve: ExistingClientReserve,
     replicas: Upcall<dyn ReplicaEvents>,
     slots: RefCell<BTreeMap<PartitionId, CoordinatorSlot>>,
     inputs: RefCell<VecDeque<Input>>,
@@ -217,7 +212,7 @@ impl Coordinators {
         health: &Rc<DiskHealth>,
         housekeeper: &Rc<Housekeeper>,
         fetcher: &Rc<Fetcher>,
-        deleter: &Rc<RecordDeleter>,
+        trimmer: LogTrimmer,
         replicas: &Upcall<dyn ReplicaEvents>,
         snapshot_after_bytes: u64,
     ) -> Coordinators {
@@ -226,7 +221,8 @@ impl Coordinators {
             health: health.clone(),
             housekeeper: housekeeper.clone(),
             fetcher: fetcher.clone(),
-            deleter: deleter.clone(),
+            trimmer: Rc::new(trimmer),
+            reserve: ExistingClientReserve::new(&context.memory_budget),
             replicas: replicas.clone(),
             slots: RefCell::default(),
             inputs: RefCell::default(),
@@ -563,7 +559,7 @@ impl Coordinators {
 
     async fn process_input(self: &Rc<Self>, input: Input) {
         match input {
-            Input::DeleteBefore(id, offset) => self.trim_coordinator_log(id, offset),
+            Input::DeleteBefore(id, offset) => self.trimmer.schedule(id, offset),
             Input::Request(queued) => {
                 let Some((queued, has_space)) = self.admit(queued) else { return };
                 let QueuedRequest { id, request, transaction, reply, .. } = queued;
@@ -647,7 +643,7 @@ impl Coordinators {
             };
             slot.tickets.extend(queued);
             let step = self.with_context(id, now_ms, (has_space, slot.kind), |context| action(machine, context));
-            slot.reservation.force_resize(machine.memory_bytes());
+            self.reserve.resize(&mut slot.reservation, machine.memory_bytes());
             self.count_reached_limit(slot.kind, &step);
             step
         };
@@ -687,8 +683,8 @@ impl Coordinators {
             topics: &topics,
             has_space,
             max_record_bytes: max_batch_bytes.saturating_sub(BATCH_OVERHEAD),
-            memory_left: self.context.memory_budget.available(memory),
-            reserved_memory: self.context.memory_budget.limit(memory) / EXISTING_RESERVE_DIVISOR,
+            memory_left: self.reserve.memory_left(memory),
+            reserved_memory: self.reserve.size(memory),
             random: &mut random,
         })
     }
@@ -760,32 +756,6 @@ impl Coordinators {
         *unmarked = step.first_needed_offset.or(*unmarked);
         let offset = unmarked.take_if(|_| !step.records.is_empty())?;
         (features::version(&self.context.image()) >= Version::V5).then(|| snapshot_mark::encode(id.topic_id, offset))
-    }
-
-    /// Deletes a coordinator's records below `offset`, by advancing the log start offset of partition `id`. The
-    /// deletion waits for `internal.topic.min.retention.ms`, so that readers of the topic see every record.
-    ///
-    /// A failure is not retried, because the next deletion covers these records too. After a leader change, the new
-    /// coordinator starts the wait again.
-    fn trim_coordinator_log(self: &Rc<Self>, id: PartitionId, offset: i64) {
-        let (this, epoch) = (self.clone(), self.context.leads_in(id));
-        let delay_ms = self.context.image().broker_values(&self.context.settings).number(MIN_RETENTION_MS);
-        self.context.io.spawn(Class::Background, async move {
-            this.context.io.sleep(Duration::from_millis(delay_ms as u64)).await;
-            if this.context.leads_in(id) != epoch {
-                return;
-            }
-            let deadline = Instant(this.context.io.now().0.saturating_add(DELETE_RECORDS_TIMEOUT.as_nanos() as u64));
-            if let Err(error) = this.deleter.delete_internal_records(id, offset, deadline).await {
-                tracing::warn!(
-                    partition = %this.context.partition_name(id),
-                    offset,
-                    error = error.name(),
-                    "failed to delete obsolete records from a coordinator's internal topic; they use disk space \
-                     until the coordinator's next periodic cleanup deletes them"
-                );
-            }
-        });
     }
 
     fn set_appending(&self, id: PartitionId, appending: bool) {

@@ -271,7 +271,7 @@ impl Shard {
             &health,
             &housekeeper,
             &fetcher,
-            &deleter,
+            coordinator::trimming::LogTrimmer::new(&context, &deleter, start.max_disk),
             &replicas,
             start.snapshot_after_bytes,
         ));

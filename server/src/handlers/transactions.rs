@@ -607,6 +607,9 @@ const LISTED_TRANSACTION_BYTES: usize = 100;
 /// than their listing needs.
 const LISTING_MEMORY_DIVISOR: u64 = 4;
 
+/// The number of transactional ids that a pattern must be able to match within [`PATTERN_TIME`].
+const IDS_PER_PATTERN_TIME: usize = 100_000;
+
 /// Handles ListTransactions: lists the transactional ids coordinated by this broker that match the filters.
 ///
 /// # Errors
@@ -633,7 +636,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         Err(error) => return reject(error),
     };
     let (states, producer_ids) = (Arc::new(states), Arc::new(request.producer_id_filters.iter().copied().collect()));
-    let (mut transaction_states, mut bytes) = (Vec::new(), 0);
+    let (mut transaction_states, mut bytes, mut matched) = (Vec::new(), 0, 0);
     let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction);
     let mut pages: Vec<_> = partitions.into_iter().rev().map(|partition| (partition, None)).collect();
@@ -652,6 +655,11 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             coordinator::Reply::Rejected(error) => return reject(error),
             other => unreachable!("unexpected coordinator reply to ListTransactions: {other:?}"),
         };
+        // The time that a pattern may take grows with the number of ids.
+        matched += listed.len();
+        if matched > IDS_PER_PATTERN_TIME {
+            (matched, yield_budget) = (0, TimedYieldBudget::new(broker.io(), PATTERN_TIME));
+        }
         yield_budget.restart_timer();
         for (id, producer, state) in listed {
             let may_see = allows(broker, context, Operation::Describe, Resource::TransactionalId(&id));

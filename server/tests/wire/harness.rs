@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Io, Stream};
-use engine::node::BypassPolicy;
+use engine::node::{BypassPolicy, MaxDisk};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use engine::protocol::{Decoder, Encoder, Message, Request, RequestHeader, ResponseHeader, Uuid, next_frame};
 use engine::stats::CoreStats;
@@ -55,6 +55,13 @@ impl TestBroker {
     pub(crate) fn lose_power(&self) {
         self.0.world.crash(self.0.broker, CrashKind::PowerLoss);
         self.start();
+    }
+
+    /// Restarts with another total memory budget and `--max-disk`.
+    pub(crate) fn restart_with(&self, memory_bytes: u64, max_disk: Option<MaxDisk>) {
+        self.0.set_options(BrokerOptions { memory_bytes: memory_bytes / SHARDS, ..self.0.options() });
+        self.0.max_disk.set(max_disk);
+        self.restart();
     }
 
     /// Shuts down cleanly and restarts.

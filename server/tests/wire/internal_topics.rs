@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use engine::coordinator::partition_of;
 use engine::io::{Class, Io, local};
+use engine::node::MaxDisk;
 use engine::protocol::ErrorCode;
+use engine::protocol::messages::add_offsets_to_txn::AddOffsetsToTxnRequest;
 use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
 use engine::protocol::messages::end_txn::EndTxnRequest;
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -22,6 +24,7 @@ use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRe
 use engine::record::batches;
 
 use crate::harness::{Client, TestBroker};
+use crate::limits::random_id;
 
 const OFFSETS: &str = "__consumer_offsets";
 /// With this name, the log becomes large enough for a snapshot at 14,170 committed offsets.
@@ -136,6 +139,56 @@ fn coordinator_loads_from_its_latest_snapshot_and_then_deletes_older_records() {
 
     broker.run_for(Duration::from_secs(120));
     assert!(read(&broker, 0, 0).is_ok_and(|found| found.start > 80_000));
+}
+
+#[test]
+fn obsolete_records_take_only_a_share_of_the_disk_limit() {
+    const MAX_DISK: u64 = 512 << 20;
+    let broker = started(256 << 20, &[("offsets.topic.segment.bytes", "1048576")], 0);
+    broker.restart_with(256 << 20, Some(MaxDisk::Bytes(MAX_DISK)));
+    broker.run_for(SETTLE);
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "consumer").await;
+        let committed_metadata = Some("x".repeat(4_000).into());
+        let partitions = vec![OffsetCommitRequestPartition { committed_metadata, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() }];
+        let request = OffsetCommitRequest { group_id: GROUP.into(), topics, ..Default::default() };
+        for _ in 0..8_000 {
+            assert_eq!(client.request(&request, 8).await.topics[0].partitions[0].error_code, 0);
+        }
+    });
+    broker.run_for(SETTLE);
+    // The limit on one of two shards is 16 MiB, or about 4,100 of these records.
+    let first = read(&broker, 0, 0).expect("the offset was once valid").start;
+    assert!((3_000..5_000).contains(&first), "{first}");
+}
+
+#[test]
+fn existing_producer_continues_after_a_load_beyond_the_memory_limit() {
+    let broker = started(256 << 20, &[("transaction.state.log.num.partitions", "1")], 1);
+    let (producer_id, producer_epoch) = broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "flink").await;
+        for _ in 0..300 {
+            let transactional_id = Some(random_id(&io, 30_000).into());
+            let request =
+                InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
+            assert_eq!(client.request(&request, 4).await.error_code, 0);
+        }
+        init(&mut client, 0).await
+    });
+    // This has the same effect as taking over the coordinators of a failed broker.
+    broker.restart_with(64 << 20, None);
+    broker.run_for(SETTLE);
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "flink").await;
+        let transactional_id = Some("new".into());
+        let new = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
+        assert_eq!(client.request(&new, 4).await.error_code, ErrorCode::CoordinatorLoadInProgress.code());
+        client.request(&FindCoordinatorRequest { coordinator_keys: vec![GROUP.into()], ..Default::default() }, 4).await;
+        let (transactional_id, group_id) = (flink_id(0).into(), GROUP.into());
+        let add = AddOffsetsToTxnRequest { transactional_id, producer_id, producer_epoch, group_id };
+        assert_eq!(client.request(&add, 3).await.error_code, 0);
+    });
 }
 
 /// The transactional id that Flink's sink uses for a subtask and checkpoint.

@@ -1,7 +1,10 @@
-//! Publishes the use of the coordinators' limits: their memory and the sizes of groups.
+//! The coordinators' limits: the memory reserve for existing clients, and the metrics for memory and group sizes.
 
-use super::{Coordinators, EXISTING_RESERVE_DIVISOR, SlotState, class_of};
+use std::cell::Cell;
+
+use super::{Coordinators, SlotState, class_of};
 use crate::coordinator::{CoordinatorKind, Reply, StateMachine, Step};
+use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::ErrorCode;
 use crate::stats::limits::Limit;
 
@@ -11,6 +14,48 @@ const MEMBER_LIMITS: [(Limit, &str); 3] = [
     (Limit::ConsumerGroupMembers, "group.consumer.max.size"),
     (Limit::ShareGroupMembers, "group.share.max.size"),
 ];
+
+/// The reserve for existing clients is the memory limit divided by this number.
+const EXISTING_RESERVE_DIVISOR: usize = 16;
+
+/// The memory that only existing groups and transactional ids may use, so that new ones cannot starve them. Groups and
+/// transactions each have a reserve.
+///
+/// Only the growth of existing clients uses up a reserve. A core can pass its limit in other ways: it loads the
+/// coordinators of a failed broker, or new partitions lower the limit. The reserve then lies beyond the limit.
+pub(super) struct ExistingClientReserve {
+    budget: MemoryBudget,
+    /// The bytes taken from the reserves of groups and of transactions.
+    used: [Cell<usize>; 2],
+}
+
+impl ExistingClientReserve {
+    pub(super) fn new(budget: &MemoryBudget) -> ExistingClientReserve {
+        ExistingClientReserve { budget: budget.clone(), used: Default::default() }
+    }
+
+    /// Returns the size of the reserve in bytes.
+    pub(super) fn size(&self, class: Class) -> usize {
+        self.budget.limit(class) / EXISTING_RESERVE_DIVISOR
+    }
+
+    /// Returns the bytes by which existing clients may still grow.
+    pub(super) fn memory_left(&self, class: Class) -> usize {
+        self.budget.available(class).max(self.size(class).saturating_sub(self.used(class).get()))
+    }
+
+    /// Resizes a coordinator's `reservation` to `bytes` after it has handled a request or a timer.
+    pub(super) fn resize(&self, reservation: &mut Reservation, bytes: usize) {
+        let (class, before) = (reservation.class(), reservation.bytes());
+        reservation.force_resize(bytes);
+        let shortfall = self.size(class).saturating_sub(self.budget.available(class));
+        self.used(class).update(|used| (used + bytes).saturating_sub(before).min(shortfall));
+    }
+
+    fn used(&self, class: Class) -> &Cell<usize> {
+        &self.used[usize::from(class == Class::Transactions)]
+    }
+}
 
 fn memory_limit_of(kind: CoordinatorKind) -> Limit {
     match kind {

@@ -52,9 +52,10 @@ impl Coordinators {
             let config = config_of(&values.broker_values(&this.context.settings), this.snapshot_after_bytes);
             let snapshot = this.find_snapshot(id, load).await;
             let from = snapshot.unwrap_or(0);
-            if let Some(machine) = this.replay_log(id, load, from, || StateMachine::new(kind, &config)).await {
-                this.install_machine(id, (load, kind), machine);
-                snapshot.into_iter().for_each(|offset| this.trim_coordinator_log(id, offset));
+            let machine = this.replay_log(id, load, from, || StateMachine::new(kind, &config)).await;
+            if let Some(machine) = machine.filter(|_| this.is_current_load(id, load)) {
+                this.install_machine(id, kind, machine);
+                snapshot.into_iter().for_each(|offset| this.trimmer.schedule(id, offset));
             }
         });
     }
@@ -90,10 +91,7 @@ impl Coordinators {
         slots.get(&id).is_some_and(|slot| matches!(slot.state, SlotState::Loading(current) if current == load))
     }
 
-    fn install_machine(&self, id: PartitionId, (load, kind): (u64, CoordinatorKind), mut machine: StateMachine) {
-        if !self.is_current_load(id, load) {
-            return;
-        }
+    fn install_machine(&self, id: PartitionId, kind: CoordinatorKind, mut machine: StateMachine) {
         self.with_context(id, self.context.io.now().ceil_ms(), (true, kind), |context| machine.on_loaded(context));
         if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
             slot.reservation.force_resize(machine.memory_bytes());

@@ -151,6 +151,16 @@ impl AdminClient {
         self.call_json(Effect::Change, target, api, request)
     }
 
+    /// Like [`AdminClient::read_json`], for a change whose repetition has the same result.
+    pub(crate) fn change_json_idempotent<T: DeserializeOwned>(
+        &self,
+        target: Target<'_>,
+        api: ApiKey,
+        request: &impl Serialize,
+    ) -> AdminResult<T> {
+        self.call_json(Effect::IdempotentChange, target, api, request)
+    }
+
     /// Returns a node's levels of `corelog.version`, or `None` if it does not know the feature, as with Apache Kafka.
     pub(crate) fn versions(&self, target: Target<'_>) -> AdminResult<Option<Versions>> {
         self.read(target, &api_versions_request(), 3..=3, |response| {

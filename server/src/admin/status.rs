@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine::controller::operations::api::OperationStatus;
 use serde::Serialize;
 
 use super::client::{AdminClient, Target};
@@ -35,6 +36,10 @@ pub(crate) struct ClusterStatus {
     pub leaderless: usize,
     pub unhealthy_partitions: Vec<UnhealthyPartition>,
     pub reassignments: Vec<ReassignmentProgress>,
+    /// The running drains, decommissions and other operations, without their lists of moves.
+    pub operations: Vec<OperationStatus>,
+    /// Sentences on uneven load, ending with the remedy. They do not affect `healthy`.
+    pub advice: Vec<String>,
 }
 
 /// A partition that is being reassigned.
@@ -57,6 +62,8 @@ pub(crate) struct NodeStatus {
     pub roles: Vec<&'static str>,
     /// `up`, `fenced`, `unresponsive` (for the controller) or `unreachable` (for this client).
     pub state: &'static str,
+    /// True if the node is drained or is being decommissioned.
+    pub is_drained: bool,
     pub address: Option<String>,
     pub rack: Option<String>,
     pub leads: usize,
@@ -108,6 +115,7 @@ impl AdminClient {
             Ok(quorum) => {
                 status.add_quorum(&quorum, &mut nodes);
                 status.add_reassignments(self)?;
+                status.add_operations(self, &mut nodes);
             }
             Err(error) => status.controller_error = Some(error),
         }
@@ -156,6 +164,32 @@ impl ClusterStatus {
             total_bytes: 0,
         }));
         Ok(())
+    }
+
+    /// Adds what only a Corelog controller knows. It stays unknown if a request fails.
+    fn add_operations(&mut self, admin: &AdminClient, nodes: &mut Nodes) {
+        let Ok(report) = admin.balance() else { return };
+        for load in &report.nodes {
+            nodes.entry(load.node).and_modify(|node| node.is_drained = load.is_drained);
+        }
+        if !report.running.is_empty() {
+            let running =
+                admin.operations().unwrap_or_default().operations.into_iter().filter(|it| !it.state.is_finished());
+            self.operations = running.map(|it| OperationStatus { moving: Vec::new(), ..it }).collect();
+        }
+        if report.is_skewed && !self.operations.iter().any(|it| it.goal.moves_data()) {
+            self.advice = report.findings;
+            self.advice.extend(report.paused.clone());
+            self.advice.push(
+                match report.is_automatic && report.paused.is_none() {
+                    true => {
+                        "The automatic balancer will even out the load. To start now, run `corelog cluster rebalance`."
+                    }
+                    false => "To even out the load, run `corelog cluster rebalance`.",
+                }
+                .to_owned(),
+            );
+        }
     }
 
     fn add_progress(&mut self, nodes: &Nodes) {

@@ -7,13 +7,15 @@ use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use engine::controller::operations::api::Goal;
 use engine::io::Io;
 use engine::node::claim_metadata;
 use engine::quorum::unsafe_recovery::{self, Survivor};
 use engine::version::Version;
 use serde_json::json;
 
-use super::args::ClientArgs;
+use super::args::{ClientArgs, ConfirmArgs};
+use super::operations::{self, MoveArgs, MovesArgs};
 use super::outcome::{Outcome, SUCCESS};
 use super::status;
 use crate::admin::quorum::{Quorum, QuorumNode};
@@ -26,6 +28,29 @@ pub enum ClusterCommand {
     /// Show the nodes, the active controller, and any under-replicated or leaderless partitions. Exits with status 3 if
     /// the cluster is not healthy
     Status {
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Even out the bytes, replicas and leaders of the nodes, copying as little as possible
+    ///
+    /// Respects racks and disk space. The operation continues without this command; see corelog cluster moves
+    Rebalance {
+        /// How to run the operation.
+        #[command(flatten)]
+        moves: MoveArgs,
+        /// How to confirm the plan.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Show, await, throttle or cancel rebalances, decommissions, drains and other reassignments
+    Moves {
+        /// The operations, and the action on them.
+        #[command(flatten)]
+        args: MovesArgs,
         /// How to connect to the cluster.
         #[command(flatten)]
         client: ClientArgs,
@@ -104,6 +129,10 @@ pub struct StoppedNode {
 pub(super) fn cluster(command: ClusterCommand) -> Outcome {
     let result = match command {
         ClusterCommand::Status { client } => return status::show(&client),
+        ClusterCommand::Rebalance { moves, confirm, client } => {
+            return operations::run(&client, &Goal::Rebalance, moves, confirm);
+        }
+        ClusterCommand::Moves { args, client } => return operations::moves(&client, &args),
         ClusterCommand::Upgrade { client, to, dry_run } => upgrade(&client, to, dry_run),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),

@@ -7,6 +7,8 @@ mod contexts;
 pub mod generate;
 pub mod host;
 pub mod log;
+pub mod node;
+pub mod operations;
 mod outcome;
 mod output;
 pub mod remote;
@@ -18,10 +20,12 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
+use self::args::Family;
 use self::cert::CertArgs;
 use self::cluster::{ClusterCommand, MetadataCommand};
 use self::host::{DoctorArgs, TuneArgs};
 use self::log::LogCommand;
+use self::node::NodeCommand;
 pub use self::outcome::with_period;
 use self::outcome::{Outcome, SUCCESS};
 use self::remote::RemoteCommand;
@@ -81,9 +85,11 @@ pub enum Command {
     /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
     Log(LogCommand),
-    /// Show cluster status and manage the controller quorum
+    /// Show cluster status, rebalance, and manage the controller quorum
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Drain or decommission a node
+    Node(Family<NodeCommand>),
     /// Inspect tiered storage, and restore a cluster from its remote store
     #[command(subcommand)]
     Remote(RemoteCommand),
@@ -122,6 +128,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Tune(args) => done(host::tune(*args)),
         Command::Log(command) => Ok(log::run(command)?),
         Command::Cluster(command) => cluster::cluster(command),
+        Command::Node(family) => node::run(family),
         Command::Remote(command) => remote::run(command),
         Command::Metadata(command) => done(cluster::metadata(command)),
         Command::Cert(args) => done(cert::generate(&args)),

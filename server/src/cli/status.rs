@@ -1,6 +1,7 @@
 //! The `corelog cluster status` command.
 
 use super::args::ClientArgs;
+use super::operations::progress_text;
 use super::outcome::{Outcome, health};
 use super::output::{note, or_dash, table};
 use crate::admin::status::{ClusterStatus, NodeStatus, ReassignmentProgress, UnhealthyPartition};
@@ -27,7 +28,8 @@ fn render(status: &ClusterStatus) -> String {
     };
     let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
     let row = |it: &NodeStatus| {
-        let (roles, state) = (it.roles.join(","), it.state.to_owned());
+        let (roles, state) =
+            (it.roles.join(","), format!("{}{}", it.state, if it.is_drained { ",drained" } else { "" }));
         let [leads, replicas] = [it.leads, it.replicas].map(|count| count.to_string());
         let (id, address, rack) = (it.id.to_string(), or_dash(it.address.as_ref()), or_dash(it.rack.as_ref()));
         [
@@ -66,7 +68,12 @@ fn render(status: &ClusterStatus) -> String {
             status.unhealthy_partitions.len() - MAX_LISTED_PARTITIONS
         ));
     }
-    parts.extend(reassignment_line(status));
+    parts.extend(status.operations.iter().map(|it| {
+        let reason = it.reason.as_ref().map_or(String::new(), |reason| format!(" {reason}"));
+        format!("Operation {}, the {}: {}.{reason}", it.id, it.goal, progress_text(it))
+    }));
+    parts.extend(reassignment_line(status).filter(|_| !status.operations.iter().any(|it| it.goal.moves_data())));
+    parts.extend((!status.advice.is_empty()).then(|| status.advice.join("\n")));
     parts.push(if status.healthy {
         "The cluster is healthy.".to_owned()
     } else {

@@ -1,0 +1,85 @@
+//! The `corelog node` subcommands.
+
+use clap::Subcommand;
+use engine::controller::operations::api::Goal;
+use serde_json::json;
+
+use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::operations::{self, MoveArgs};
+use super::outcome::{Outcome, SUCCESS};
+
+/// The subcommands of `corelog node`.
+#[derive(Debug, Subcommand)]
+pub enum NodeCommand {
+    /// Move all leaderships off a node, and place no new replicas on it
+    ///
+    /// The node keeps its replicas, and stays drained across restarts until you undrain it. No data is copied
+    Drain {
+        /// The node's id
+        #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+        id: i32,
+        /// Return as soon as the operation has started
+        #[arg(long)]
+        detach: bool,
+        /// How to confirm the plan.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Let a drained node lead partitions and receive replicas again
+    ///
+    /// For a decommissioned node, allows its id to be used again
+    Undrain {
+        /// The node's id
+        #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+        id: i32,
+        /// Show the effect, but change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Remove a node permanently: move its replicas and its quorum vote to other nodes, and unregister it
+    ///
+    /// The node may be running or dead. A running node exits at the end. The operation continues without this command;
+    /// see corelog cluster moves
+    Decommission {
+        /// The node's id
+        #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+        id: i32,
+        /// How to run the operation.
+        #[command(flatten)]
+        moves: MoveArgs,
+        /// How to confirm the plan.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(super) fn run(Family { command, client }: Family<NodeCommand>) -> Outcome {
+    match command {
+        NodeCommand::Drain { id, detach, confirm } => {
+            operations::run(&client, &Goal::Drain { node: id }, MoveArgs { throttle: None, detach }, confirm)
+        }
+        NodeCommand::Undrain { id, dry_run } => undrain(&client, id, dry_run),
+        NodeCommand::Decommission { id, moves, confirm } => {
+            operations::run(&client, &Goal::Decommission { node: id }, moves, confirm)
+        }
+    }
+}
+
+fn undrain(client: &ClientArgs, id: i32, dry_run: bool) -> Outcome {
+    let admin = client.connect()?;
+    let report = admin.balance()?;
+    let (node, was_removed) = (report.nodes.iter().find(|it| it.node == id), report.decommissioned.contains(&id));
+    let is_changed = match node {
+        _ if !dry_run => admin.undrain(id)?,
+        Some(node) => node.is_drained,
+        None if was_removed => true,
+        None => return Err(format!("Node {id} is not in this cluster; run `corelog cluster status`").into()),
+    };
+    client.print(&json!({ "node": id, "changed": is_changed, "dry_run": dry_run }), |_| match () {
+        () if !is_changed => format!("Node {id} is not drained."),
+        () if dry_run => format!("Node {id} would be undrained. Nothing was changed."),
+        () if was_removed => format!("The id {id} can be used again. Start the node with empty data directories."),
+        () => format!("Node {id} is undrained. Its leaderships return as soon as its replicas are in sync."),
+    });
+    SUCCESS
+}

@@ -25,7 +25,7 @@ Every `serve` flag except `--check-config` can also be an environment variable, 
 `--data-dir`. **Flags override variables, and variables override the file.** An empty variable counts as unset. Separate
 repeated values with commas, and write `true` or `false` for a flag without a value. `CORELOG_SET` takes one
 `KEY=VALUE` per line and, unlike `--set`, accepts secrets. `CORELOG_LOG` is short for `CORELOG_LOG_LEVEL`. Commands that
-contact a cluster read `CORELOG_BOOTSTRAP_SERVER` and `CORELOG_COMMAND_CONFIG`.
+contact a cluster also take the [connection flags and variables](cli.md#connect-to-a-cluster), which are not listed here.
 
 A dynamic setting can be changed without a restart, for example with `kafka-configs.sh`. Key stores and trust stores
 are changed per listener, with the prefix `listener.name.NAME.`. Precedence, from highest to lowest: topic or group
@@ -86,7 +86,8 @@ fn command_sections(path: &str, command: &Command) -> String {
     }
     let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
     let header = table_header(&["Argument", "Default", "Description"]);
-    let rows: String = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(flag_row).collect();
+    let rows: String =
+        command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_global_set()).map(flag_row).collect();
     format!("\n### `{path}`\n\n{}.\n{header}{rows}", about.trim_end_matches('.'))
 }
 

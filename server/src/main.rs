@@ -39,6 +39,9 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         uring::use_builtin_resolvers();
     }
+    if cli::complete() {
+        return ExitCode::SUCCESS;
+    }
     let cli = Cli::parse();
     let flags = match cli.command {
         None => cli.serve,

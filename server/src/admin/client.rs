@@ -32,6 +32,8 @@ use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resour
 
 /// The time limit for connecting and logging in to a broker when the client can try another one, or do without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a change waits until the broker's own metadata has it.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const METADATA_VERSIONS: RangeInclusive<i16> = 7..=12;
 
 /// The broker that a request must go to.
@@ -166,6 +168,13 @@ impl AdminClient {
         self.read(target, &api_versions_request(), 3..=3, |response| {
             check_error(response.error_code, None).map(|()| versions_in(&response))
         })
+    }
+
+    /// Waits briefly until `is_visible` reads a change that has succeeded, so that a script's next command finds it.
+    /// Apache Kafka responds before the broker has applied the change. An error ends the wait.
+    pub(super) fn await_visible(&self, is_visible: impl Fn() -> AdminResult<bool>) {
+        let mut backoff = Backoff::new(VISIBILITY_TIMEOUT);
+        while is_visible() == Ok(false) && backoff.wait() {}
     }
 
     fn call_json<T: DeserializeOwned>(

@@ -84,6 +84,12 @@ impl AdminError {
         matches!(self.kind, ErrorKind::Unreachable | ErrorKind::Unavailable)
     }
 
+    /// Returns true if a reader or writer of an existing topic should try again. A new leader may not know the topic
+    /// yet, and a hung one may be replaced.
+    pub(super) fn may_pass(&self) -> bool {
+        self.is_transient() || matches!(self.kind, ErrorKind::Timeout | ErrorKind::NotFound)
+    }
+
     /// Marks the outcome of a change as unknown, and says so unless the broker's message does.
     pub(crate) fn with_unknown_outcome(self) -> AdminError {
         let is_stated = self.may_have_changed || self.message.contains(BROKER_UNKNOWN_OUTCOME);

@@ -175,6 +175,15 @@ impl AdminClient {
         })
     }
 
+    /// Fails if `topic` has been deleted, even if a new topic has its name.
+    pub(super) fn check_still_exists(&self, topic: &TopicInfo) -> AdminResult<()> {
+        match self.find_topics(&[&topic.name])?.remove(&topic.name) {
+            Some(Ok(current)) if current.id == topic.id => Ok(()),
+            Some(Err(error)) if error.kind != ErrorKind::NotFound => Err(error),
+            _ => Err(AdminError::new(ErrorKind::NotFound, format!("Topic {} has been deleted", topic.name))),
+        }
+    }
+
     /// Returns each of the named topics, or the reason why it cannot be described. No topic is created.
     pub(crate) fn find_topics(&self, names: &[&str]) -> AdminResult<Topics> {
         let topic = |name: &&str| MetadataRequestTopic { name: Some((*name).to_owned().into()), ..Default::default() };

@@ -4,6 +4,7 @@
 //! take and return plain serializable values, and never print, prompt or exit. They send one request per broker rather
 //! than per partition or group, and use Kafka's protocol wherever it suffices.
 
+pub(crate) mod acls;
 mod client;
 pub(crate) mod clock;
 pub(crate) mod configs;
@@ -15,10 +16,16 @@ pub(crate) mod metadata;
 pub(crate) mod offsets;
 mod operations;
 pub(crate) mod quorum;
+pub(crate) mod quotas;
+pub(crate) mod reader;
 mod reassignments;
+pub(crate) mod records;
 mod remote;
 mod routing;
 pub(crate) mod status;
+pub(crate) mod topics;
+pub(crate) mod users;
+pub(crate) mod writer;
 
 pub(crate) use self::client::{AdminClient, CoordinatorType, Target};
 pub(crate) use self::connection::Versions;

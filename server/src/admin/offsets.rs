@@ -1,12 +1,16 @@
 //! Looks up the offsets of partitions.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use engine::protocol::ApiKey;
 use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use serde::Serialize;
 
 use super::client::{AdminClient, Target};
+use super::clock::Backoff;
 use super::error::{AdminResult, check_resource};
-use super::metadata::TopicPartition;
+use super::metadata::{TopicInfo, TopicPartition};
 use super::routing::Results;
 
 /// The offset to look up.
@@ -31,7 +35,77 @@ pub(crate) struct ListedOffset {
     pub leader_epoch: i32,
 }
 
+/// A position in each partition of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Position {
+    Earliest,
+    Latest,
+    Offset(i64),
+    /// This many offsets before the end.
+    BeforeEnd(i64),
+    /// The first record with at least this timestamp, in milliseconds since the Unix epoch, or else the end.
+    Time(i64),
+}
+
+/// The start and end offsets of partitions.
+pub(super) type LogRanges = BTreeMap<TopicPartition, Range<i64>>;
+
 impl AdminClient {
+    /// Returns the offsets from the log start to `end` of `partitions`, or else of all partitions of the topic.
+    pub(super) fn log_ranges(&self, topic: &TopicInfo, partitions: &[i32], end: OffsetSpec) -> AdminResult<LogRanges> {
+        partitions.iter().try_for_each(|index| topic.partition(*index).map(drop))?;
+        let keys = || topic.topic_partitions().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
+        let (starts, ends) = (self.every_offset(keys(), OffsetSpec::Earliest)?, self.every_offset(keys(), end)?);
+        Ok(starts.into_iter().zip(ends.into_values()).map(|((key, start), end)| (key, start..end.max(start))).collect())
+    }
+
+    /// Returns the offset of `position` in each partition, moved into the partition's range if it is outside.
+    pub(super) fn resolve(&self, logs: &LogRanges, position: Position) -> AdminResult<BTreeMap<TopicPartition, i64>> {
+        let by_time = match position {
+            Position::Time(ms) => self.every_offset(logs.keys().cloned(), OffsetSpec::Timestamp(ms))?,
+            _ => BTreeMap::new(),
+        };
+        let offsets = logs.iter().map(|(key, log)| {
+            let offset = match position {
+                Position::Earliest => log.start,
+                Position::Latest => log.end,
+                Position::Offset(offset) => offset,
+                Position::BeforeEnd(count) => log.end.saturating_sub(count),
+                Position::Time(_) => Some(by_time[key]).filter(|offset| *offset >= 0).unwrap_or(log.end),
+            };
+            (key.clone(), offset.clamp(log.start, log.end))
+        });
+        Ok(offsets.collect())
+    }
+
+    /// Like [`AdminClient::list_offsets`], but needs every partition, and so waits for elections until the timeout.
+    fn every_offset(
+        &self,
+        partitions: impl Iterator<Item = TopicPartition>,
+        spec: OffsetSpec,
+    ) -> AdminResult<BTreeMap<TopicPartition, i64>> {
+        let (mut pending, mut offsets) = (Vec::from_iter(partitions), BTreeMap::new());
+        let mut backoff = Backoff::new(self.timeout());
+        loop {
+            let mut failure = None;
+            for (key, result) in self.list_offsets(std::mem::take(&mut pending), spec)? {
+                match result {
+                    Ok(listed) => offsets.extend([(key, listed.offset)]),
+                    Err(error) if !error.is_transient() => return Err(error.about(key)),
+                    Err(error) => {
+                        failure.get_or_insert_with(|| error.about(&key));
+                        pending.push(key);
+                    }
+                }
+            }
+            match failure {
+                Some(_) if backoff.wait() => {}
+                Some(error) => return Err(error),
+                None => return Ok(offsets),
+            }
+        }
+    }
+
     /// Looks up one offset of each partition, with one request per leader. A partition without a reachable leader gets
     /// an error and does not affect the others.
     pub(crate) fn list_offsets(

@@ -1,7 +1,7 @@
 //! The flags that the commands for a running cluster share.
 
 use std::io::{self, BufRead, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -29,7 +29,7 @@ pub struct ClientArgs {
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) command_config: Option<PathBuf>,
     /// Saved cluster to use in place of the current one; see corelog context. Also read from CORELOG_CONTEXT
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "CONTEXT")]
     context: Option<String>,
     /// Time limit of each request to the cluster, including its retries
     #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
@@ -132,4 +132,14 @@ impl ConfirmArgs {
 pub(super) fn ask(question: &str) -> String {
     output::prompt(question);
     io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default().trim().to_owned()
+}
+
+/// Reads a text file, or stdin if `path` is `-`.
+#[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
+pub(super) fn read_input(path: &Path) -> Result<String, String> {
+    let text = match path == Path::new("-") {
+        true => io::read_to_string(io::stdin()),
+        false => std::fs::File::open(path).and_then(io::read_to_string),
+    };
+    text.map_err(|error| format!("Cannot read {}: {error}", path.display()))
 }

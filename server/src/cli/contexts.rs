@@ -1,6 +1,9 @@
 //! The file of saved clusters, `$XDG_CONFIG_HOME/corelog/contexts.json`.
 
 use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +38,28 @@ impl Contexts {
         let Some(path) = path().filter(|path| path.exists()) else { return Ok(Contexts::default()) };
         serde_json::from_slice(&read_file(&path)?)
             .map_err(|error| format!("The file {} is invalid: {error}. Correct or delete it", path.display()))
+    }
+
+    /// Changes the file and returns its new content. A lock on the directory excludes other writers, and the file is
+    /// replaced atomically. Only its owner can read it.
+    #[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
+    pub(super) fn update(change: impl FnOnce(&mut Contexts) -> Result<(), String>) -> Result<Contexts, String> {
+        let path = path().ok_or("Set HOME or XDG_CONFIG_HOME to an absolute path to save contexts")?;
+        let failed = |error: io::Error| format!("Cannot write {}: {error}", path.display());
+        let (dir, temporary) = (path.parent().expect("the file is in a directory"), path.with_extension("new"));
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+        let dir = File::open(dir).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed)?;
+        let mut contexts = Contexts::read()?;
+        change(&mut contexts)?;
+        let write = || {
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            writeln!(file, "{}", serde_json::to_string_pretty(&contexts)?)?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            dir.sync_all()
+        };
+        write().map_err(failed)?;
+        Ok(contexts)
     }
 
     /// Returns the context `name`, or else the current one, if there is any.

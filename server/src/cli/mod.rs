@@ -1,8 +1,12 @@
 //! The command line and its subcommands. The flags of `serve` are in [`crate::config`].
 
+mod acl;
+mod apply;
 pub mod args;
 pub mod cert;
 pub mod cluster;
+mod completion;
+mod context;
 mod contexts;
 pub mod generate;
 pub mod host;
@@ -11,8 +15,12 @@ pub mod node;
 pub mod operations;
 mod outcome;
 mod output;
+mod quota;
+mod records;
 pub mod remote;
 mod status;
+mod topic;
+mod user;
 mod values;
 
 use std::path::PathBuf;
@@ -50,8 +58,10 @@ Examples:
   corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen SSL://a:9092 --tls-cert ... --tls-ca ...
                                               run node 1 of a three-node cluster
 
-Connect any Kafka client to the --listen address:
-  kafka-console-producer.sh --bootstrap-server 127.0.0.1:9092 --topic greetings";
+Connect any Kafka client to the --listen address, or use the commands above:
+  corelog topic create greetings
+  echo hello | corelog topic produce greetings
+  corelog topic consume greetings";
 
 /// A Kafka-compatible broker that runs one thread per core and writes records to stable storage before acknowledging
 /// them.
@@ -85,6 +95,18 @@ pub enum Command {
     /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
     Log(LogCommand),
+    /// Manage topics, and produce and consume records
+    Topic(Family<topic::TopicCommand>),
+    /// Create and change topics to match a file. Shows the differences first, and never deletes a topic
+    Apply(apply::ApplyArgs),
+    /// Manage access control lists (ACLs)
+    Acl(Family<acl::AclCommand>),
+    /// Manage SCRAM users
+    User(Family<user::UserCommand>),
+    /// Manage client quotas
+    Quota(Family<quota::QuotaCommand>),
+    /// Save the addresses and credentials of clusters under names
+    Context(Family<context::ContextCommand>),
     /// Show cluster status, rebalance, and manage the controller quorum
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -117,7 +139,13 @@ pub enum Command {
 /// # Panics
 /// For [`Command::Serve`], which the binary runs itself.
 pub fn run(command: Command) -> ExitCode {
-    dispatch(command).unwrap_or_else(|failure| failure.report())
+    let outcome = dispatch(command).and_then(|status| Ok(output::check_written().map(|()| status)?));
+    outcome.unwrap_or_else(|failure| failure.report())
+}
+
+/// If a shell's completion script has started this process, prints the candidates and returns true.
+pub fn complete() -> bool {
+    completion::complete(Cli::command)
 }
 
 fn dispatch(command: Command) -> Outcome {
@@ -127,12 +155,18 @@ fn dispatch(command: Command) -> Outcome {
         Command::Doctor(args) => Ok(host::doctor(*args)?),
         Command::Tune(args) => done(host::tune(*args)),
         Command::Log(command) => Ok(log::run(command)?),
+        Command::Topic(family) => topic::run(family),
+        Command::Apply(args) => apply::run(args),
+        Command::Acl(family) => acl::run(family),
+        Command::User(family) => user::run(family),
+        Command::Quota(family) => quota::run(family),
+        Command::Context(family) => context::run(family),
         Command::Cluster(command) => cluster::cluster(command),
         Command::Node(family) => node::run(family),
         Command::Remote(command) => remote::run(command),
         Command::Metadata(command) => done(cluster::metadata(command)),
         Command::Cert(args) => done(cert::generate(&args)),
-        Command::Completions { shell } => done(generate::completions(Cli::command(), shell)),
+        Command::Completions { shell } => done(completion::print_script(shell)),
         Command::Man { dir } => done(generate::man_pages(Cli::command(), &dir)),
     }
 }

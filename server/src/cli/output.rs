@@ -6,22 +6,39 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::sync::OnceLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
+/// The last line of a command with `--dry-run`.
+pub(super) const DRY_RUN: &str = "Dry run: nothing was changed.";
+
+static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+fn write_line(line: &str) {
+    if let Some(error) = writeln!(io::stdout(), "{line}").err().filter(|it| it.kind() != io::ErrorKind::BrokenPipe) {
+        WRITE_ERROR.get_or_init(|| error);
+    }
+}
+
+/// Fails if some output was lost for another reason than a closed pipe, such as a full disk.
+pub(super) fn check_written() -> Result<(), String> {
+    WRITE_ERROR.get().map_or(Ok(()), |error| Err(format!("Cannot write the output: {error}")))
+}
+
 /// Prints lines on stdout. Empty text prints nothing.
 pub(super) fn print(text: &str) {
     if !text.is_empty() {
-        writeln!(io::stdout(), "{}", escape_lines(text)).ok();
+        write_line(&escape_lines(text));
     }
 }
 
 /// Prints one JSON document on one line of stdout.
 pub(super) fn print_json(value: &impl Serialize) {
-    writeln!(io::stdout(), "{}", json(value)).ok();
+    write_line(&json(value));
 }
 
 /// Returns `value` as one line of JSON, in which all control characters are escaped.

@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::admin::clock::wall_clock_ms;
+use crate::admin::offsets::Position;
 
 /// Parses a duration with units, such as `500ms`, `15m`, `1h30m` or `7d`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
@@ -53,6 +54,20 @@ fn rfc3339_ms(text: &str) -> Option<i64> {
     let midnight = if local.len() == DATE_LENGTH { "T00:00:00" } else { "" };
     let since = humantime::parse_rfc3339_weak(&format!("{local}{midnight}")).ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(since.as_millis() as i64 - offset_minutes * 60_000)
+}
+
+/// Parses a position in a partition: `earliest`, `latest`, an offset, `-N` for N offsets before the end, or a time as
+/// in [`time_ms`].
+pub(super) fn position(text: &str) -> Result<Position, String> {
+    match (text, text.parse::<i64>()) {
+        ("earliest", _) => Ok(Position::Earliest),
+        ("latest", _) => Ok(Position::Latest),
+        (_, Ok(offset)) if text.starts_with('-') => Ok(Position::BeforeEnd(offset.saturating_neg())),
+        (_, Ok(offset)) => Ok(Position::Offset(offset)),
+        _ => time_ms(text).map(Position::Time).map_err(|_| {
+            "expected earliest, latest, an offset, -N, or a time such as -15m or 2026-03-01T12:00:00Z".to_owned()
+        }),
+    }
 }
 
 /// Parses `KEY=VALUE`. The value may be empty or contain `=`.

@@ -74,13 +74,16 @@ fn checking_reports_errors_and_suggests_names() {
 }
 
 #[test]
-fn manual_pages_and_completions_cover_the_subcommands() {
+fn manual_pages_and_completion_scripts_are_written() {
     let folder = Folder::new("generated");
     corelog(&folder, "man .").expect("the pages are written");
     let page = |name| fs::read_to_string(folder.path(name)).expect(name);
     assert!(page("corelog.1").contains(r"\-\-data\-dir"));
     assert!(page("corelog-cluster-status.1").contains(r"\-\-bootstrap\-server"));
     for shell in ["bash", "zsh", "fish"] {
-        assert!(corelog(&folder, &format!("completions {shell}")).expect(shell).contains("replace-disk"), "{shell}");
+        assert!(
+            corelog(&folder, &format!("completions {shell}")).expect(shell).contains("CORELOG_COMPLETE"),
+            "{shell}"
+        );
     }
 }

@@ -11,6 +11,7 @@ mod certificates;
 mod cli;
 mod client;
 mod cluster;
+mod commands;
 mod configuration;
 mod disk_faults;
 mod few_descriptors;

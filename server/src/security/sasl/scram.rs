@@ -180,7 +180,7 @@ fn hi(mechanism: ScramMechanism, password: &str, salt: &[u8], iterations: NonZer
     salted
 }
 
-/// The client side of a SCRAM exchange, used by `corelog cluster`.
+/// The client side of a SCRAM exchange, used by the admin client.
 pub struct Login {
     mechanism: ScramMechanism,
     nonce: String,

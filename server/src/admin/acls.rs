@@ -1,0 +1,206 @@
+//! Lists, creates and deletes ACLs.
+
+use std::collections::BTreeSet;
+
+use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
+use engine::protocol::messages::describe_acls::DescribeAclsRequest;
+use serde::Serialize;
+
+use super::client::{AdminClient, Target};
+use super::error::{AdminError, AdminResult, ErrorKind, check_error};
+use super::routing::MAX_BATCH;
+
+/// The wire codes of one field of an ACL, as a list of names. The first name has the code 2.
+type Names = &'static [&'static str];
+
+const RESOURCE_TYPES: Names = &["topic", "group", "cluster", "transactional-id", "delegation-token", "user"];
+const PATTERNS: Names = &["match", "literal", "prefixed"];
+const PERMISSIONS: Names = &["deny", "allow"];
+pub(crate) const OPERATIONS: Names = &[
+    "all",
+    "read",
+    "write",
+    "create",
+    "delete",
+    "alter",
+    "describe",
+    "cluster-action",
+    "describe-configs",
+    "alter-configs",
+    "idempotent-write",
+    "create-tokens",
+    "describe-tokens",
+    "two-phase-commit",
+];
+/// The code that matches every value in a filter.
+const ANY: i8 = 1;
+
+fn name_of(names: Names, code: i8) -> &'static str {
+    usize::try_from(code).ok().and_then(|code| names.get(code.checked_sub(2)?).copied()).unwrap_or("unknown")
+}
+
+/// Returns the code of `name`, or the code for an unknown value, which brokers reject.
+fn code_of(names: Names, name: &str) -> i8 {
+    names.iter().position(|it| *it == name).map_or(0, |index| index as i8 + 2)
+}
+
+/// One rule of the authorizer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) struct Acl {
+    /// Such as `User:app`, or `User:*` for all users.
+    pub principal: String,
+    /// `topic`, `group`, `cluster`, `transactional-id`, `delegation-token` or `user`.
+    pub resource_type: &'static str,
+    /// The resource's name or its prefix. The literal name `*` stands for all resources of the type.
+    pub name: String,
+    /// `literal` or `prefixed`.
+    pub pattern: &'static str,
+    /// One of [`OPERATIONS`].
+    pub operation: &'static str,
+    /// `allow` or `deny`.
+    pub permission: &'static str,
+    /// The client's IP address, or `*`.
+    pub host: String,
+}
+
+impl Acl {
+    /// Returns the operations that mean something on a resource of `resource_type`.
+    pub(crate) fn operations_on(resource_type: &str) -> Names {
+        match resource_type {
+            "topic" => {
+                &["all", "read", "write", "create", "delete", "alter", "describe", "describe-configs", "alter-configs"]
+            }
+            "group" => &["all", "read", "delete", "describe", "describe-configs", "alter-configs"],
+            "cluster" => &[
+                "all",
+                "create",
+                "alter",
+                "describe",
+                "cluster-action",
+                "describe-configs",
+                "alter-configs",
+                "idempotent-write",
+            ],
+            "transactional-id" => &["all", "write", "describe", "two-phase-commit"],
+            _ => OPERATIONS,
+        }
+    }
+}
+
+fn explain(error: AdminError) -> AdminError {
+    match error.kind {
+        ErrorKind::Unsupported => error.and("ACLs need the broker setting authorizer.class.name on every node"),
+        _ => error,
+    }
+}
+
+impl AdminClient {
+    /// Returns all ACLs, sorted by principal and resource.
+    pub(crate) fn acls(&self) -> AdminResult<BTreeSet<Acl>> {
+        let request = DescribeAclsRequest {
+            resource_type_filter: ANY,
+            resource_name_filter: None,
+            pattern_type_filter: ANY,
+            principal_filter: None,
+            host_filter: None,
+            operation: ANY,
+            permission_type: ANY,
+        };
+        self.read(Target::Any, &request, 1..=3, |response| {
+            check_error(response.error_code, response.error_message.as_deref()).map_err(explain)?;
+            let acls = response.resources.iter().flat_map(|resource| {
+                resource.acls.iter().map(|it| Acl {
+                    principal: it.principal.to_string(),
+                    resource_type: name_of(RESOURCE_TYPES, resource.resource_type),
+                    name: resource.resource_name.to_string(),
+                    pattern: name_of(PATTERNS, resource.pattern_type),
+                    operation: name_of(OPERATIONS, it.operation),
+                    permission: name_of(PERMISSIONS, it.permission_type),
+                    host: it.host.to_string(),
+                })
+            });
+            Ok(acls.collect())
+        })
+    }
+
+    /// Creates the ACLs. One that exists already is no error.
+    pub(crate) fn create_acls(&self, acls: &[Acl]) -> AdminResult<()> {
+        for acls in acls.chunks(MAX_BATCH) {
+            let creations = acls.iter().map(|it| AclCreation {
+                resource_type: code_of(RESOURCE_TYPES, it.resource_type),
+                resource_name: it.name.as_str().into(),
+                resource_pattern_type: code_of(PATTERNS, it.pattern),
+                principal: it.principal.as_str().into(),
+                host: it.host.as_str().into(),
+                operation: code_of(OPERATIONS, it.operation),
+                permission_type: code_of(PERMISSIONS, it.permission),
+            });
+            self.change_idempotent(
+                Target::Any,
+                &CreateAclsRequest { creations: creations.collect() },
+                1..=3,
+                |response| {
+                    response
+                        .results
+                        .iter()
+                        .try_for_each(|it| check_error(it.error_code, it.error_message.as_deref()).map_err(explain))
+                },
+            )?;
+        }
+        self.await_visible(|| self.acls().map(|all| acls.iter().all(|acl| all.contains(acl))));
+        Ok(())
+    }
+
+    /// Deletes exactly these ACLs. One that does not exist is no error.
+    pub(crate) fn delete_acls(&self, acls: &[Acl]) -> AdminResult<()> {
+        for acls in acls.chunks(MAX_BATCH) {
+            let filters = acls.iter().map(|it| DeleteAclsFilter {
+                resource_type_filter: code_of(RESOURCE_TYPES, it.resource_type),
+                resource_name_filter: Some(it.name.as_str().into()),
+                pattern_type_filter: code_of(PATTERNS, it.pattern),
+                principal_filter: Some(it.principal.as_str().into()),
+                host_filter: Some(it.host.as_str().into()),
+                operation: code_of(OPERATIONS, it.operation),
+                permission_type: code_of(PERMISSIONS, it.permission),
+            });
+            self.change_idempotent(
+                Target::Any,
+                &DeleteAclsRequest { filters: filters.collect() },
+                1..=3,
+                |response| {
+                    response.filter_results.iter().try_for_each(|result| {
+                        check_error(result.error_code, result.error_message.as_deref()).map_err(explain)?;
+                        result
+                            .matching_acls
+                            .iter()
+                            .try_for_each(|it| check_error(it.error_code, it.error_message.as_deref()))
+                    })
+                },
+            )?;
+        }
+        self.await_visible(|| self.acls().map(|all| !acls.iter().any(|acl| all.contains(acl))));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+
+    use super::*;
+
+    #[test]
+    fn the_names_have_the_codes_of_the_authorizer() {
+        fn check<T: std::fmt::Debug>(names: Names, from_code: fn(i8) -> Option<T>) {
+            for (code, value) in (0..=i8::MAX).filter_map(|code| Some((code, from_code(code)?))) {
+                assert_eq!(name_of(names, code).replace('-', ""), format!("{value:?}").to_lowercase());
+                assert_eq!(code_of(names, name_of(names, code)), code);
+            }
+        }
+        check(RESOURCE_TYPES, ResourceType::from_code);
+        check(PATTERNS, PatternType::from_code);
+        check(PERMISSIONS, Permission::from_code);
+        check(OPERATIONS, Operation::from_code);
+    }
+}

@@ -1,0 +1,394 @@
+//! Lists, creates, changes, trims and deletes topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
+use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use engine::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
+use engine::protocol::{ApiKey, Uuid};
+use serde::Serialize;
+
+use super::client::{AdminClient, Target};
+use super::configs::{ConfigChanges, ConfigResource, ConfigSource, Configs};
+use super::error::{AdminError, AdminResult, ErrorKind, check_resource, did_you_mean};
+use super::metadata::{PartitionInfo, TopicInfo, TopicPartition, as_text};
+use super::offsets::{OffsetSpec, Position};
+use super::routing::{Results, omitted};
+
+#[derive(Debug, Serialize)]
+pub(crate) struct TopicSummary {
+    pub name: String,
+    pub is_internal: bool,
+    pub partitions: usize,
+    pub replicas: usize,
+    /// The local size of the leaders' replicas. `None` if that of any partition is unknown.
+    pub size_bytes: Option<i64>,
+    pub leaderless: usize,
+    /// The number of partitions with a replica outside the ISR.
+    pub under_replicated: usize,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct TopicDescription {
+    pub name: String,
+    #[serde(serialize_with = "as_text")]
+    pub id: Uuid,
+    pub is_internal: bool,
+    pub replicas: usize,
+    pub partitions: Vec<PartitionDescription>,
+    pub configs: Configs,
+    /// The reasons why offsets or configs are missing.
+    pub problems: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct PartitionDescription {
+    #[serde(flatten)]
+    pub info: PartitionInfo,
+    pub start_offset: Option<i64>,
+    /// The high watermark.
+    pub end_offset: Option<i64>,
+    /// The local size of the leader's replica. It needs Describe on the cluster.
+    pub size_bytes: Option<i64>,
+}
+
+/// The wanted state of a topic. A count of `None` keeps the current one, or takes the cluster's default.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TopicSpec {
+    pub name: String,
+    pub partitions: Option<i32>,
+    pub replicas: Option<i16>,
+    pub configs: ConfigChanges,
+}
+
+/// The difference between a topic and its [`TopicSpec`]. The cluster has validated it.
+#[derive(Debug, Serialize)]
+pub(crate) struct TopicChange {
+    pub name: String,
+    /// `None` if the topic is created.
+    pub old_partitions: Option<i32>,
+    pub partitions: i32,
+    pub replicas: i16,
+    pub configs: Vec<ConfigChange>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct ConfigChange {
+    pub name: String,
+    /// The value in effect now, which may be a default.
+    pub old: Option<String>,
+    /// `None` if the topic's own value is removed.
+    pub new: Option<String>,
+}
+
+impl TopicChange {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.old_partitions == Some(self.partitions) && self.configs.is_empty()
+    }
+
+    /// Returns true if the cluster may delete existing records sooner after the change.
+    pub(crate) fn may_delete_records(&self) -> bool {
+        self.old_partitions.is_some() && self.configs.iter().any(ConfigChange::may_delete_records)
+    }
+}
+
+impl ConfigChange {
+    fn may_delete_records(&self) -> bool {
+        // A negative limit is no limit. The default that follows a removal is unknown.
+        let limit = |value: &Option<String>| value.as_ref().map(|it| it.parse::<u64>().unwrap_or(u64::MAX));
+        match self.name.as_str() {
+            "retention.ms" | "retention.bytes" => limit(&self.new) < limit(&self.old),
+            "cleanup.policy" => self.new != self.old,
+            "remote.storage.enable" => self.old.as_deref() == Some("true") && self.new != self.old,
+            _ => false,
+        }
+    }
+}
+
+/// The records that a trim deletes from one partition.
+#[derive(Debug, Serialize)]
+pub(crate) struct Trim {
+    pub partition: i32,
+    pub old_start_offset: i64,
+    pub start_offset: i64,
+}
+
+/// Returns the replication factor. A partition that is being reassigned lists more replicas, so the smallest count is
+/// taken.
+fn replication_factor(topic: &TopicInfo) -> usize {
+    topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0)
+}
+
+impl AdminClient {
+    /// Summarizes all topics that the client may describe, sorted by name.
+    pub(crate) fn topic_summaries(&self) -> AdminResult<Vec<TopicSummary>> {
+        let topics = self.topics()?;
+        let sizes = self.leader_sizes(&topics, None);
+        let summaries = topics.iter().map(|topic| TopicSummary {
+            name: topic.name.clone(),
+            is_internal: topic.is_internal,
+            partitions: topic.partitions.len(),
+            replicas: replication_factor(topic),
+            size_bytes: topic.topic_partitions().map(|it| sizes.get(&it).copied()).sum(),
+            leaderless: topic.partitions.iter().filter(|it| it.leader.is_none()).count(),
+            under_replicated: topic.partitions.iter().filter(|it| it.isr.len() < it.replicas.len()).count(),
+        });
+        Ok(summaries.collect())
+    }
+
+    /// Returns the size of each partition whose leader reports it.
+    fn leader_sizes(&self, topics: &[TopicInfo], only: Option<&TopicInfo>) -> BTreeMap<TopicPartition, i64> {
+        let leaders = topics.iter().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
+        let leaders: BTreeMap<_, _> = leaders.filter_map(|(key, it)| Some((key, it.leader?))).collect();
+        let brokers = BTreeSet::from_iter(leaders.values().copied());
+        let mut sizes = BTreeMap::new();
+        for (broker, dirs) in self.log_dirs(brokers, only) {
+            let replicas = dirs.into_iter().flatten().flat_map(|dir| dir.replicas).filter(|it| !it.is_future);
+            let replicas = replicas.map(|it| (TopicPartition::new(it.topic, it.partition), it.size_bytes));
+            sizes.extend(replicas.filter(|(key, _)| leaders.get(key) == Some(&broker)));
+        }
+        sizes
+    }
+
+    /// Describes a topic as far as the client's permissions and the partitions' leaders allow.
+    pub(crate) fn describe_topic(&self, name: &str) -> AdminResult<TopicDescription> {
+        let topic = self.topic(name)?;
+        let with_leader = || topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| it.leader.is_some());
+        let starts = self.list_offsets(with_leader().map(|(key, _)| key), OffsetSpec::Earliest)?;
+        let responsive = starts.iter().filter(|(_, start)| start.is_ok()).map(|(key, _)| key.clone());
+        let ends = self.list_offsets(responsive, OffsetSpec::Latest)?;
+        let sizes = self.leader_sizes(std::slice::from_ref(&topic), Some(&topic));
+        let configs = self.configs(ConfigResource::Topic(name));
+        let errors =
+            starts.values().chain(ends.values()).filter_map(|it| it.as_ref().err()).chain(configs.as_ref().err());
+        let problems = BTreeSet::from_iter(errors.map(|error| error.message.clone()));
+        let partitions = topic.topic_partitions().zip(&topic.partitions).map(|(key, info)| {
+            let [start_offset, end_offset] = [&starts, &ends].map(|all| Some(all.get(&key)?.as_ref().ok()?.offset));
+            PartitionDescription { info: info.clone(), start_offset, end_offset, size_bytes: sizes.get(&key).copied() }
+        });
+        Ok(TopicDescription {
+            name: topic.name.clone(),
+            id: topic.id,
+            is_internal: topic.is_internal,
+            replicas: replication_factor(&topic),
+            partitions: partitions.collect(),
+            configs: configs.unwrap_or_default(),
+            problems: problems.into_iter().collect(),
+        })
+    }
+
+    /// Creates a topic. With `validate_only`, the cluster only checks that it could.
+    pub(crate) fn create_topic(&self, spec: &TopicSpec, validate_only: bool) -> AdminResult<TopicChange> {
+        let configs = spec.configs.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)));
+        let config = |(name, value): (&str, &str)| CreatableTopicConfig {
+            name: name.to_owned().into(),
+            value: Some(value.to_owned().into()),
+        };
+        let topic = CreatableTopic {
+            name: spec.name.as_str().into(),
+            num_partitions: spec.partitions.unwrap_or(-1),
+            replication_factor: spec.replicas.unwrap_or(-1),
+            assignments: Vec::new(),
+            configs: configs.clone().map(config).collect(),
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: self.timeout_ms(), validate_only };
+        let (partitions, replicas) = self.change(Target::Any, &request, 5..=7, |response| {
+            let result = response.topics.first().ok_or_else(omitted)?;
+            check_resource(ApiKey::CreateTopics, &spec.name, result.error_code, result.error_message.as_deref())?;
+            Ok((result.num_partitions, result.replication_factor))
+        })?;
+        if !validate_only {
+            self.await_topic(&spec.name, |topic| topic.is_some());
+        }
+        let configs = configs.map(|(name, new)| ConfigChange { name: name.into(), old: None, new: Some(new.into()) });
+        Ok(TopicChange {
+            name: spec.name.clone(),
+            old_partitions: None,
+            // The response has -1 for a client without DescribeConfigs on the topic.
+            partitions: spec.partitions.unwrap_or(partitions),
+            replicas: spec.replicas.unwrap_or(replicas),
+            configs: configs.collect(),
+        })
+    }
+
+    fn await_topic(&self, name: &str, holds: impl Fn(Option<TopicInfo>) -> bool) {
+        self.await_visible(|| Ok(holds(self.find_topics(&[name])?.remove(name).and_then(Result::ok))));
+    }
+
+    /// Plans the changes that bring the topics to `specs`, creating those that are missing. With `prune`, the configs
+    /// that a spec does not list are removed. Nothing is changed, and one impossible change fails the whole plan.
+    pub(crate) fn plan_topics(&self, specs: &[TopicSpec], prune: bool) -> AdminResult<Vec<TopicChange>> {
+        let names: Vec<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
+        let (topics, configs) = (self.find_topics(&names)?, self.topic_configs(&names, None)?);
+        let plan = |spec: &TopicSpec| match topics.get(&spec.name).ok_or_else(omitted)? {
+            Ok(topic) => {
+                let configs = configs.get(&spec.name).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
+                self.plan_change(topic, configs, spec, prune)
+            }
+            Err(error) if error.kind == ErrorKind::NotFound => self.create_topic(spec, true),
+            Err(error) => Err(error.clone()),
+        };
+        specs.iter().map(|spec| plan(spec).map_err(|error| error.about(&spec.name))).collect()
+    }
+
+    /// Plans the change that brings an existing topic to `spec`.
+    pub(crate) fn plan_topic(&self, spec: &TopicSpec) -> AdminResult<TopicChange> {
+        let topic = self.topic(&spec.name)?;
+        let configs =
+            if spec.configs.is_empty() { Configs::new() } else { self.configs(ConfigResource::Topic(&spec.name))? };
+        self.plan_change(&topic, &configs, spec, false)
+    }
+
+    fn plan_change(
+        &self,
+        topic: &TopicInfo,
+        configs: &Configs,
+        spec: &TopicSpec,
+        prune: bool,
+    ) -> AdminResult<TopicChange> {
+        let (name, old_partitions) = (&topic.name, topic.partitions.len() as i32);
+        let (partitions, replicas) = (spec.partitions.unwrap_or(old_partitions), replication_factor(topic) as i16);
+        if partitions < old_partitions {
+            return Err(AdminError::invalid(format!(
+                "The topic has {old_partitions} partitions, and partitions cannot be removed. Create a new topic instead"
+            )));
+        }
+        if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
+            let remedy = format!("Run `corelog topic alter {name} --replicas {wanted}`, which moves data");
+            return Err(AdminError::new(
+                ErrorKind::Conflict,
+                format!("The replication factor is {replicas}. {remedy}"),
+            ));
+        }
+        let mut wanted = spec.configs.clone();
+        // The throttles belong to a reassignment, not to the topic's definition.
+        for name in configs.keys().filter(|name| prune && !name.ends_with(".replication.throttled.replicas")) {
+            wanted.entry(name.clone()).or_default();
+        }
+        let mut changes = Vec::new();
+        for (name, new) in wanted {
+            let entry = configs.get(&name);
+            let suggestion = || did_you_mean(&name, configs.keys().map(String::as_str));
+            // A broker may accept configs that it does not list, so an unlisted name is left to the broker's validation
+            // unless it looks misspelled or would be removed.
+            if entry.is_none() && (new.is_none() || !suggestion().is_empty()) {
+                return Err(AdminError::invalid(format!("Unknown topic config {name}.{}", suggestion())));
+            }
+            if entry.filter(|it| it.source == ConfigSource::Topic).and_then(|it| it.value.as_ref()) != new.as_ref() {
+                changes.push(ConfigChange { old: entry.and_then(|it| it.value.clone()), name, new });
+            }
+        }
+        let change = TopicChange {
+            name: name.clone(),
+            old_partitions: Some(old_partitions),
+            partitions,
+            replicas,
+            configs: changes,
+        };
+        self.send_change(&change, true)?;
+        Ok(change)
+    }
+
+    /// Makes a planned change. If it fails halfway, a new plan contains the rest.
+    pub(crate) fn change_topic(&self, change: &TopicChange) -> AdminResult<()> {
+        self.send_change(change, false)
+    }
+
+    fn send_change(&self, change: &TopicChange, validate_only: bool) -> AdminResult<()> {
+        let TopicChange { name, partitions, replicas, .. } = change;
+        let configs: ConfigChanges = change.configs.iter().map(|it| (it.name.clone(), it.new.clone())).collect();
+        let Some(old_partitions) = change.old_partitions else {
+            let (partitions, replicas) = (Some(*partitions), Some(*replicas));
+            return self
+                .create_topic(&TopicSpec { name: name.clone(), partitions, replicas, configs }, validate_only)
+                .map(drop);
+        };
+        if !configs.is_empty() {
+            self.alter_configs(ConfigResource::Topic(name), &configs, validate_only)?;
+        }
+        if *partitions > old_partitions {
+            let topics =
+                vec![CreatePartitionsTopic { name: name.as_str().into(), count: *partitions, assignments: None }];
+            let request = CreatePartitionsRequest { topics, timeout_ms: self.timeout_ms(), validate_only };
+            self.change(Target::Any, &request, 0..=3, |response| {
+                let result = response.results.first().ok_or_else(omitted)?;
+                check_resource(ApiKey::CreatePartitions, name, result.error_code, result.error_message.as_deref())
+            })?;
+            if !validate_only {
+                self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));
+            }
+        }
+        if !validate_only && !configs.is_empty() {
+            self.await_visible(|| {
+                let current = self.configs(ConfigResource::Topic(name))?;
+                let own = |name| current.get(name).filter(|it| it.source == ConfigSource::Topic)?.value.as_ref();
+                Ok(configs.iter().all(|(name, value)| own(name) == value.as_ref()))
+            });
+        }
+        Ok(())
+    }
+
+    /// Deletes a topic by its id, so that a newer topic of the same name is never deleted in its place.
+    pub(crate) fn delete_topic(&self, name: &str, id: Uuid) -> AdminResult<()> {
+        let topics = vec![DeleteTopicState { name: None, topic_id: id }];
+        let request = DeleteTopicsRequest { topics, topic_names: Vec::new(), timeout_ms: self.timeout_ms() };
+        let deleted = self.change(Target::Any, &request, 6..=6, |response| {
+            let result = response.responses.first().ok_or_else(omitted)?;
+            check_resource(ApiKey::DeleteTopics, name, result.error_code, result.error_message.as_deref())
+        });
+        deleted.map_err(|error| match error.kind {
+            ErrorKind::NotFound => AdminError { message: format!("Topic {name} has already been deleted."), ..error },
+            _ => error,
+        })?;
+        self.await_topic(name, |topic| topic.is_none_or(|it| it.id != id));
+        Ok(())
+    }
+
+    /// Plans to delete the records before `to` in `partitions`, or else in all partitions. Partitions without such
+    /// records are omitted.
+    pub(crate) fn plan_trim(&self, name: &str, partitions: &[i32], to: Position) -> AdminResult<Vec<Trim>> {
+        let logs = self.log_ranges(&self.topic(name)?, partitions, OffsetSpec::Latest)?;
+        // A mistyped offset must not delete the whole partition.
+        if let Position::Offset(offset) = to
+            && let Some((key, log)) = logs.iter().find(|(_, log)| offset > log.end)
+        {
+            return Err(AdminError::invalid(format!(
+                "Partition {key} ends at offset {}, before {offset}. To delete all records, trim to latest",
+                log.end
+            )));
+        }
+        let trims = self.resolve(&logs, to)?.into_iter().map(|(key, start_offset)| Trim {
+            partition: key.partition,
+            old_start_offset: logs[&key].start,
+            start_offset,
+        });
+        Ok(trims.filter(|it| it.start_offset > it.old_start_offset).collect())
+    }
+
+    /// Deletes the planned records, and returns the outcome for each partition.
+    pub(crate) fn trim(&self, name: &str, trims: &[Trim]) -> AdminResult<Results<TopicPartition, ()>> {
+        let offsets: BTreeMap<_, _> =
+            trims.iter().map(|it| (TopicPartition::new(name, it.partition), it.start_offset)).collect();
+        self.per_leader(offsets.keys().cloned(), |leader, keys| {
+            let partitions =
+                keys.iter().map(|it| DeleteRecordsPartition { partition_index: it.partition, offset: offsets[it] });
+            let topics = vec![DeleteRecordsTopic { name: name.into(), partitions: partitions.collect() }];
+            let request = DeleteRecordsRequest { topics, timeout_ms: self.timeout_ms() };
+            self.change_idempotent(Target::Broker(leader), &request, 0..=2, |response| {
+                let results = response.topics.iter().flat_map(|topic| &topic.partitions).map(|it| {
+                    let result = check_resource(ApiKey::DeleteRecords, name, it.error_code, None);
+                    let explain = |error: AdminError| match error.kind {
+                        ErrorKind::Timeout => error.with_unknown_outcome(),
+                        ErrorKind::Invalid => {
+                            error.and("Only topics with delete in their cleanup.policy can be trimmed")
+                        }
+                        _ => error,
+                    };
+                    (TopicPartition::new(name, it.partition_index), result.map_err(explain))
+                });
+                Ok(results.collect())
+            })
+        })
+    }
+}

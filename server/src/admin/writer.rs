@@ -1,0 +1,219 @@
+//! Writes records to a topic as an idempotent producer (KIP-98).
+//!
+//! Each partition has at most one batch in flight, and a batch is sent again with the same sequence numbers. The leader
+//! therefore appends every record once and in order, also across leader changes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
+use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use engine::protocol::{ApiKey, ErrorCode, Records};
+use engine::record::batch::HEADER_SIZE;
+use engine::record::{BatchBuilder, Codec};
+
+use super::client::{AdminClient, Target};
+use super::clock::{Backoff, wall_clock_ms};
+use super::connection::random_bytes;
+use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
+use super::metadata::{TopicInfo, TopicPartition};
+use super::records::{Record, bytes_of};
+use super::routing::Results;
+
+/// The size limit of a batch before compression, unless the topic's limit is lower or one record is larger.
+const MAX_BATCH_BYTES: usize = 512 << 10;
+const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+
+pub(crate) struct RecordWriter<'a> {
+    admin: &'a AdminClient,
+    topic: TopicInfo,
+    codec: Codec,
+    max_batch_bytes: usize,
+    /// The producer id and epoch. `None` after a failed write, whose sequence numbers may or may not have been used.
+    producer: Option<(i64, i16)>,
+    next_sequences: BTreeMap<i32, i32>,
+    /// The partition of the records without a key. It changes with every write.
+    sticky_partition: usize,
+    acknowledged: u64,
+}
+
+struct Batch {
+    bytes: Vec<u8>,
+    records: u64,
+}
+
+/// The unacknowledged batches of each partition, oldest first. No queue is empty.
+type Queues = BTreeMap<TopicPartition, VecDeque<Batch>>;
+
+impl<'a> RecordWriter<'a> {
+    /// Creates a writer for an existing topic. Partitions that are added later get no records.
+    pub(crate) fn new(admin: &'a AdminClient, topic: &str, codec: Codec) -> AdminResult<RecordWriter<'a>> {
+        let topic = admin.topic(topic)?;
+        topic.partition(0)?;
+        // A producer needs no permission to describe configs.
+        let configs = admin.topic_configs(&[&topic.name], Some(&[MAX_MESSAGE_BYTES]))?.into_values().flatten().next();
+        let limit = configs.and_then(|configs| configs.get(MAX_MESSAGE_BYTES)?.value.as_ref()?.parse().ok());
+        Ok(RecordWriter {
+            admin,
+            topic,
+            codec,
+            max_batch_bytes: limit.unwrap_or(usize::MAX).min(MAX_BATCH_BYTES),
+            producer: None,
+            next_sequences: BTreeMap::new(),
+            sticky_partition: u16::from_le_bytes(random_bytes()?).into(),
+            acknowledged: 0,
+        })
+    }
+
+    pub(crate) fn topic(&self) -> &TopicInfo {
+        &self.topic
+    }
+
+    /// Returns the number of records that all in-sync replicas have acknowledged.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.acknowledged
+    }
+
+    /// Writes the records and waits for their acknowledgement. A record without a partition goes to the partition of
+    /// its key, as with Kafka's Java producer. After an error, any part of the records may have been written.
+    pub(crate) fn write(&mut self, records: &[Record]) -> AdminResult<()> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let producer = self.producer.take().map_or_else(|| self.register(), Ok)?;
+        let mut queues = self.batch(records, producer)?;
+        let mut backoff = Backoff::new(self.admin.timeout());
+        while !queues.is_empty() {
+            let mut failure = None;
+            for (key, result) in
+                self.admin.per_leader(queues.keys().cloned(), |leader, keys| self.send(leader, keys, &queues))?
+            {
+                match result {
+                    Ok(()) => {
+                        self.acknowledged +=
+                            queues.get_mut(&key).and_then(VecDeque::pop_front).map_or(0, |it| it.records)
+                    }
+                    Err(error) if failure.as_ref().is_none_or(AdminError::may_pass) => failure = Some(error.about(key)),
+                    Err(_) => {}
+                }
+            }
+            queues.retain(|_, queue| !queue.is_empty());
+            match failure {
+                None => backoff = Backoff::new(self.admin.timeout()),
+                Some(error) if error.may_pass() && backoff.wait() => self.admin.check_still_exists(&self.topic)?,
+                Some(error) => return Err(error),
+            }
+        }
+        self.producer = Some(producer);
+        Ok(())
+    }
+
+    fn register(&mut self) -> AdminResult<(i64, i16)> {
+        self.next_sequences.clear();
+        let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+        let registered = self.admin.read(Target::Any, &request, 0..=4, |response| {
+            check_error(response.error_code, None).map(|()| (response.producer_id, response.producer_epoch))
+        });
+        // Write on any topic also allows the request, and is the permission that the operator needs anyway.
+        registered.map_err(|error| match error.kind {
+            ErrorKind::Denied => AdminError::from_code(ErrorCode::TopicAuthorizationFailed, None)
+                .with_missing_acl(ApiKey::Produce, Some(&self.topic.name)),
+            _ => error,
+        })
+    }
+
+    fn batch(&mut self, records: &[Record], (id, epoch): (i64, i16)) -> AdminResult<Queues> {
+        let (count, now_ms) = (self.topic.partitions.len(), wall_clock_ms());
+        self.sticky_partition = (self.sticky_partition + 1) % count;
+        let mut by_partition = BTreeMap::<i32, Vec<&Record>>::new();
+        for record in records {
+            let partition = match (record.partition, bytes_of(&record.key)) {
+                (Some(partition), _) => self.topic.partition(partition)?.partition,
+                (None, Some(key)) => ((murmur2(key) & 0x7fff_ffff) as usize % count) as i32,
+                (None, None) => self.sticky_partition as i32,
+            };
+            by_partition.entry(partition).or_default().push(record);
+        }
+        let mut queues = Queues::new();
+        for (partition, records) in by_partition {
+            let (mut records, sequence) =
+                (records.into_iter().peekable(), self.next_sequences.entry(partition).or_default());
+            let queue = queues.entry(TopicPartition::new(&self.topic.name, partition)).or_default();
+            while records.peek().is_some() {
+                let (mut builder, mut count) =
+                    (BatchBuilder::new().codec(self.codec).producer(id, epoch, *sequence), 0);
+                // The spare header's size covers the framing that a codec adds to incompressible records.
+                while let Some(record) = records.next_if(|it| {
+                    count == 0 || builder.size() + it.memory_bytes() + HEADER_SIZE <= self.max_batch_bytes
+                }) {
+                    let headers: Vec<_> =
+                        record.headers.iter().map(|it| (&it.key.0[..], bytes_of(&it.value))).collect();
+                    builder.append(
+                        record.timestamp.unwrap_or(now_ms),
+                        bytes_of(&record.key),
+                        bytes_of(&record.value),
+                        &headers,
+                    );
+                    count += 1;
+                }
+                *sequence = sequence.wrapping_add(count) & i32::MAX;
+                queue.push_back(Batch { bytes: builder.finish(), records: count as u64 });
+            }
+        }
+        Ok(queues)
+    }
+
+    fn send(&self, leader: i32, keys: &[TopicPartition], queues: &Queues) -> AdminResult<Results<TopicPartition, ()>> {
+        let name = self.topic.name.as_str();
+        let partition_data = keys.iter().map(|key| PartitionProduceData {
+            index: key.partition,
+            records: Some(Records::Borrowed(&queues[key][0].bytes)),
+        });
+        let topic =
+            TopicProduceData { name: name.into(), topic_id: self.topic.id, partition_data: partition_data.collect() };
+        let request = ProduceRequest {
+            transactional_id: None,
+            acks: -1,
+            timeout_ms: self.admin.timeout_ms(),
+            topic_data: [topic].into(),
+        };
+        self.admin.change_idempotent(Target::Broker(leader), &request, 7..=13, |response| {
+            let results = response.responses.iter().flat_map(|topic| topic.partition_responses.iter()).map(|it| {
+                let of_record = it.record_errors.first().and_then(|error| error.batch_index_error_message.as_deref());
+                let result = match ErrorCode::from_code(it.error_code) {
+                    Some(ErrorCode::DuplicateSequenceNumber) => Ok(()),
+                    _ => {
+                        check_resource(ApiKey::Produce, name, it.error_code, of_record.or(it.error_message.as_deref()))
+                    }
+                };
+                (TopicPartition::new(name, it.index), result)
+            });
+            Ok(results.collect())
+        })
+    }
+}
+
+/// The 32-bit MurmurHash2 with the seed of Kafka's default partitioner.
+fn murmur2(key: &[u8]) -> u32 {
+    const SEED: u32 = 0x9747_b28c;
+    const MULTIPLIER: u32 = 0x5bd1_e995;
+    let (words, tail) = key.as_chunks::<4>();
+    let mut hash = words.iter().fold(SEED ^ key.len() as u32, |hash, word| {
+        let word = u32::from_le_bytes(*word).wrapping_mul(MULTIPLIER);
+        hash.wrapping_mul(MULTIPLIER) ^ (word ^ word >> 24).wrapping_mul(MULTIPLIER)
+    });
+    if !tail.is_empty() {
+        hash = (hash ^ tail.iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte))).wrapping_mul(MULTIPLIER);
+    }
+    hash = (hash ^ hash >> 13).wrapping_mul(MULTIPLIER);
+    hash ^ hash >> 15
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn keys_hash_as_in_kafka() {
+        let hashes =
+            ["21", "abc", "foobar", "a-little-bit-long-string"].map(|key| super::murmur2(key.as_bytes()) as i32);
+        assert_eq!(hashes, [-973_932_308, 479_470_107, -790_332_482, -985_981_536]);
+    }
+}

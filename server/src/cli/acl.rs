@@ -1,0 +1,204 @@
+//! The `corelog acl` subcommands.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
+use clap::{Args, Subcommand};
+use engine::metadata::acls::CLUSTER_NAME;
+use serde_json::json;
+
+use super::args::{ConfirmArgs, Family};
+use super::outcome::{Failure, Outcome, SUCCESS};
+use super::output::{DRY_RUN, count, list, table};
+use crate::admin::acls::{Acl, OPERATIONS};
+
+/// The subcommands of `corelog acl`.
+#[derive(Debug, Subcommand)]
+pub enum AclCommand {
+    /// List all ACLs, or those that match the flags
+    List(Selection),
+    /// Allow or deny operations: add one ACL for each user, resource and operation
+    Set {
+        #[command(flatten)]
+        selection: Selection,
+        /// Add the operations of a producer: write, describe and create on the topics, and write and describe on the
+        /// transactional ids
+        #[arg(long, requires = "topics")]
+        producer: bool,
+        /// Add the operations of a consumer: read and describe on the topics, and read on the groups
+        #[arg(long, requires = "topics", requires = "groups")]
+        consumer: bool,
+        /// Show the ACLs, but change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Delete the ACLs that match the flags
+    Delete {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+/// The fields of the ACLs to add or to select.
+#[derive(Debug, Args, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// A user, such as app or CN=app, or * for all users. Can be repeated
+    #[arg(long = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    users: Vec<String>,
+    /// A topic, or * for all topics. Can be repeated
+    #[arg(long = "topic", value_name = "TOPIC", value_parser = NonEmptyStringValueParser::new())]
+    topics: Vec<String>,
+    /// A group, or * for all groups. Can be repeated
+    #[arg(long = "group", value_name = "GROUP", value_parser = NonEmptyStringValueParser::new())]
+    groups: Vec<String>,
+    /// A transactional id, or * for all. Can be repeated
+    #[arg(long = "transactional-id", value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    transactional_ids: Vec<String>,
+    /// The cluster as the resource
+    #[arg(long)]
+    cluster: bool,
+    /// The resource names are prefixes
+    #[arg(long)]
+    prefixed: bool,
+    /// The operations
+    #[arg(long = "operation", value_name = "OPERATION,...", value_delimiter = ',', ignore_case = true)]
+    #[arg(value_parser = PossibleValuesParser::new(OPERATIONS.iter().copied()))]
+    operations: Vec<String>,
+    /// ACLs that deny. They override the ACLs that allow
+    #[arg(long)]
+    deny: bool,
+    /// Only for clients at this IP address
+    #[arg(long, value_name = "IP", value_parser = host)]
+    host: Option<String>,
+}
+
+fn host(text: &str) -> Result<String, String> {
+    let is_valid = text == "*" || text.parse::<IpAddr>().is_ok();
+    is_valid.then(|| text.to_owned()).ok_or("expected an IP address or *".to_owned())
+}
+
+fn principal(user: &str) -> String {
+    format!("User:{}", user.strip_prefix("User:").unwrap_or(user))
+}
+
+impl Selection {
+    /// Returns the type, name and pattern of each resource.
+    fn resources(&self) -> Vec<(&'static str, &str, &'static str)> {
+        let pattern = if self.prefixed { "prefixed" } else { "literal" };
+        let named = [("topic", &self.topics), ("group", &self.groups), ("transactional-id", &self.transactional_ids)];
+        let named =
+            named.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name.as_str(), pattern)));
+        named.chain(self.cluster.then_some(("cluster", CLUSTER_NAME, "literal"))).collect()
+    }
+
+    fn has_operation(&self, operation: &str) -> bool {
+        self.operations.iter().any(|it| it.eq_ignore_ascii_case(operation))
+    }
+
+    /// Returns true if `acl` has every field that is given. A name matches only itself, not a prefix or `*`.
+    fn matches(&self, acl: &Acl) -> bool {
+        let resources = self.resources();
+        let is_resource = match resources.is_empty() {
+            true => !self.prefixed || acl.pattern == "prefixed",
+            false => resources.contains(&(acl.resource_type, acl.name.as_str(), acl.pattern)),
+        };
+        is_resource
+            && (self.users.is_empty() || self.users.iter().any(|it| [it, &principal(it)].contains(&&acl.principal)))
+            && (self.operations.is_empty() || self.has_operation(acl.operation))
+            && (!self.deny || acl.permission == "deny")
+            && self.host.as_ref().is_none_or(|host| *host == acl.host)
+    }
+
+    fn acls(&self, producer: bool, consumer: bool) -> Result<Vec<Acl>, String> {
+        let mut acls = BTreeSet::new();
+        for (resource_type, name, pattern) in self.resources() {
+            let valid = Acl::operations_on(resource_type);
+            if let Some(wrong) = OPERATIONS.iter().find(|it| self.has_operation(it) && !valid.contains(it)) {
+                return Err(format!("A {resource_type} has no operation {wrong}; it has {}", valid.join(", ")));
+            }
+            let is_wanted = |operation: &&&str| match (resource_type, **operation) {
+                _ if self.has_operation(operation) => true,
+                ("topic", "describe") => producer || consumer,
+                ("topic", "write" | "create") | ("transactional-id", "write" | "describe") => producer,
+                ("topic" | "group", "read") => consumer,
+                _ => false,
+            };
+            let operations: Vec<&'static str> = valid.iter().filter(is_wanted).copied().collect();
+            if operations.is_empty() {
+                return Err(format!(
+                    "No operation is given for the {resource_type}; pass --operation, --producer or --consumer"
+                ));
+            }
+            for user in &self.users {
+                acls.extend(operations.iter().map(|operation| Acl {
+                    principal: principal(user),
+                    resource_type,
+                    name: name.to_owned(),
+                    pattern,
+                    operation,
+                    permission: if self.deny { "deny" } else { "allow" },
+                    host: self.host.clone().unwrap_or("*".to_owned()),
+                }));
+            }
+        }
+        if acls.is_empty() {
+            return Err(
+                "Pass --user, and at least one of --topic, --group, --transactional-id and --cluster".to_owned()
+            );
+        }
+        Ok(acls.into_iter().collect())
+    }
+}
+
+pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
+    let admin = client.connect()?;
+    let matching = |selection: &Selection| {
+        admin.acls().map(|all| Vec::from_iter(all.into_iter().filter(|it| selection.matches(it))))
+    };
+    match command {
+        AclCommand::List(selection) => {
+            client.print(&matching(&selection)?, |acls| {
+                if acls.is_empty() { "No ACL matches.".to_owned() } else { render(acls) }
+            });
+        }
+        AclCommand::Set { selection, producer, consumer, dry_run } => {
+            let acls = selection.acls(producer, consumer).map_err(Failure::usage)?;
+            if !dry_run {
+                admin.create_acls(&acls)?;
+            }
+            let summary = if dry_run { DRY_RUN.to_owned() } else { format!("Set {}.", count(acls.len(), "ACL")) };
+            client.print(&json!({ "acls": acls, "dry_run": dry_run }), |_| format!("{}\n{summary}", render(&acls)));
+        }
+        AclCommand::Delete { selection, confirm } => {
+            if selection == Selection::default() {
+                return Err(Failure::usage("Select the ACLs to delete, for example with --user or --topic"));
+            }
+            let acls = matching(&selection)?;
+            if acls.is_empty() {
+                return Err("No ACL matches. Run `corelog acl list` to see the ACLs; a prefix needs --prefixed".into());
+            }
+            client.say(&render(&acls));
+            let (total, dry_run) = (count(acls.len(), "ACL"), confirm.dry_run);
+            if confirm.confirm(&format!("Delete {total}?"))? {
+                admin.delete_acls(&acls)?;
+            }
+            let summary = if dry_run { DRY_RUN.to_owned() } else { format!("Deleted {total}.") };
+            client.print(&json!({ "acls": acls, "dry_run": dry_run }), |_| summary);
+        }
+    }
+    SUCCESS
+}
+
+/// Returns a table in which the ACLs that differ only in their operation share a row.
+fn render(acls: &[Acl]) -> String {
+    let mut rows = BTreeMap::<_, Vec<_>>::new();
+    for it in acls {
+        let key: [&str; 6] = [&it.principal, it.permission, it.resource_type, &it.name, it.pattern, &it.host];
+        rows.entry(key).or_default().push(it.operation);
+    }
+    let rows = rows.into_iter().map(|(key, operations)| key.map(str::to_owned).into_iter().chain([list(operations)]));
+    table(["PRINCIPAL", "PERMISSION", "RESOURCE", "NAME", "PATTERN", "HOST", "OPERATIONS"], rows)
+}

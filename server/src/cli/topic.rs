@@ -1,0 +1,298 @@
+//! The `corelog topic` subcommands.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::outcome::{Failure, Outcome, SUCCESS};
+use super::output::{self, DRY_RUN, count, list, note, number, or_dash, size, table};
+use super::records::{self, ConsumeArgs, ProduceArgs};
+use super::values;
+use crate::admin::ErrorKind;
+use crate::admin::configs::ConfigSource;
+use crate::admin::offsets::Position;
+use crate::admin::topics::{ConfigChange, TopicChange, TopicDescription, TopicSpec, TopicSummary, Trim};
+
+/// The subcommands of `corelog topic`.
+#[derive(Debug, Subcommand)]
+pub enum TopicCommand {
+    /// List the topics with their sizes
+    List {
+        /// Also list the internal topics, such as __consumer_offsets
+        #[arg(long)]
+        internal: bool,
+    },
+    /// Create a topic
+    Create(CreateArgs),
+    /// Show a topic's partitions, offsets and configs
+    Describe {
+        /// The topic
+        topic: String,
+        /// Show all configs, not only those set on the topic
+        #[arg(long)]
+        all_configs: bool,
+    },
+    /// Change a topic. Asks first if the change can delete records
+    Alter(AlterArgs),
+    /// Delete topics with all their records
+    Delete {
+        /// The topics
+        #[arg(required = true, value_name = "TOPIC")]
+        topics: Vec<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Delete the oldest records of a topic
+    Trim(TrimArgs),
+    /// Write each line of standard input as a record
+    Produce(ProduceArgs),
+    /// Print the records of a topic. Joins no group and commits no offsets
+    Consume(ConsumeArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// The name of the new topic
+    name: String,
+    /// Number of partitions [default: the cluster's num.partitions]
+    #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    /// Replication factor [default: the cluster's default.replication.factor]
+    #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i16).range(1..))]
+    replicas: Option<i16>,
+    /// A topic config, such as retention.ms=7d or retention.bytes=10GiB. Can be repeated
+    #[arg(long = "config", short, value_name = "KEY=VALUE", value_parser = values::config)]
+    configs: Vec<(String, String)>,
+    /// Succeed without a change if the topic exists
+    #[arg(long)]
+    if_not_exists: bool,
+    /// Check that the topic can be created, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct AlterArgs {
+    /// The topic
+    topic: String,
+    /// Raise the number of partitions. Most keys then belong to another partition
+    #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    /// Set a topic config, such as retention.ms=7d. Can be repeated
+    #[arg(long = "config", short, value_name = "KEY=VALUE", value_parser = values::config)]
+    configs: Vec<(String, String)>,
+    /// Remove a topic config, so that the cluster's default applies. Can be repeated
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct TrimArgs {
+    /// The topic
+    topic: String,
+    /// Delete the records before this position: an offset, a time such as -7d or 2026-03-01, or latest for all
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, value_parser = values::position)]
+    to: Position,
+    /// Trim only these partitions [default: all]
+    #[arg(long = "partition", short, value_name = "INDEX,...", value_delimiter = ',')]
+    partitions: Vec<i32>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+pub(super) fn run(Family { command, client }: Family<TopicCommand>) -> Outcome {
+    match command {
+        TopicCommand::List { internal } => {
+            let mut topics = client.connect()?.topic_summaries()?;
+            topics.retain(|topic| internal || !topic.is_internal);
+            client.print(&topics, |topics| render_list(topics));
+            SUCCESS
+        }
+        TopicCommand::Create(args) => create(&client, args),
+        TopicCommand::Describe { topic, all_configs } => {
+            let topic = client.connect()?.describe_topic(&topic)?;
+            topic.problems.iter().for_each(|problem| note(&format!("corelog: some details are missing: {problem}")));
+            client.print(&topic, |topic| render_description(topic, all_configs));
+            SUCCESS
+        }
+        TopicCommand::Alter(args) => alter(&client, args),
+        TopicCommand::Delete { topics, confirm } => delete(&client, topics, confirm),
+        TopicCommand::Trim(args) => trim(&client, &args),
+        TopicCommand::Produce(args) => records::produce(&client, &args),
+        TopicCommand::Consume(args) => records::consume(&client, args),
+    }
+}
+
+fn render_list(topics: &[TopicSummary]) -> String {
+    if topics.is_empty() {
+        return "There are no topics. Create one with `corelog topic create NAME`.".to_owned();
+    }
+    let rows = topics.iter().map(|it| {
+        let state = match (it.leaderless, it.under_replicated) {
+            (0, 0) => "ok".to_owned(),
+            (0, partitions) => format!("{partitions} under-replicated"),
+            (partitions, _) => format!("{partitions} leaderless"),
+        };
+        [it.name.clone(), number(it.partitions), it.replicas.to_string(), or_dash(it.size_bytes.map(size)), state]
+    });
+    table(["TOPIC", "PARTITIONS", "REPLICAS", "SIZE", "STATE"], rows)
+}
+
+fn render_description(topic: &TopicDescription, all_configs: bool) -> String {
+    let partitions = topic.partitions.iter().map(|it| {
+        let [start, end] = [it.start_offset, it.end_offset].map(|offset| or_dash(offset.map(number)));
+        let (index, leader) = (it.info.partition.to_string(), or_dash(it.info.leader));
+        [index, leader, list(&it.info.replicas), list(&it.info.isr), start, end, or_dash(it.size_bytes.map(size))]
+    });
+    let configs = topic.configs.iter().filter(|(_, it)| all_configs || it.source == ConfigSource::Topic);
+    let configs =
+        configs.map(|(name, it)| [name.clone(), config_value(name, it.value.as_deref()), it.source.name().into()]);
+    let configs = Vec::from_iter(configs);
+    let (shape, TopicDescription { name, id, .. }) = (shape(topic.partitions.len(), topic.replicas), topic);
+    let mut parts = vec![
+        format!("{name}  {shape}  id {id}"),
+        table(["PARTITION", "LEADER", "REPLICAS", "ISR", "START", "END", "SIZE"], partitions),
+    ];
+    parts.extend((!configs.is_empty()).then(|| table(["CONFIG", "VALUE", "SOURCE"], configs)));
+    parts.join("\n\n")
+}
+
+fn shape(partitions: impl std::fmt::Display, replicas: impl std::fmt::Display) -> String {
+    format!("{}, {}", count(partitions, "partition"), count(replicas, "replica"))
+}
+
+/// Returns a config's value, followed by its meaning if it is a large duration or size.
+fn config_value(name: &str, value: Option<&str>) -> String {
+    // The largest value stands for no limit.
+    let meaning = match value.and_then(|value| value.parse::<i64>().ok()).filter(|number| *number < i64::MAX) {
+        Some(ms @ 1_000..) if name.ends_with(".ms") => output::duration(std::time::Duration::from_millis(ms as u64)),
+        Some(bytes @ 1_024..) if name.contains("bytes") => size(bytes),
+        _ => return or_dash(value.map(output::escape)),
+    };
+    format!("{} ({meaning})", or_dash(value))
+}
+
+/// Returns the lines of a diff for a planned change.
+pub(super) fn render_change(change: &TopicChange) -> String {
+    let TopicChange { name, partitions, replicas, .. } = change;
+    let mut lines = match change.old_partitions {
+        None if *partitions < 0 || *replicas < 0 => vec![format!("+ {name}")],
+        None => vec![format!("+ {name}: {}", shape(partitions, replicas))],
+        Some(old) if old == *partitions => vec![format!("~ {name}")],
+        Some(old) => vec![format!("~ {name}"), format!("    partitions: {old} -> {partitions}")],
+    };
+    lines.extend(change.configs.iter().map(|ConfigChange { name, old, new }| {
+        let new = new.as_deref().map_or("the default".to_owned(), |new| config_value(name, Some(new)));
+        match change.old_partitions {
+            None => format!("    {name}: {new}"),
+            Some(_) => format!("    {name}: {} -> {new}", config_value(name, old.as_deref())),
+        }
+    }));
+    lines.extend(change.may_delete_records().then(|| "    This can delete records.".to_owned()));
+    lines.join("\n")
+}
+
+fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
+    let CreateArgs { name, partitions, replicas, configs, if_not_exists, dry_run } = args;
+    let configs = configs.into_iter().map(|(key, value)| (key, Some(value))).collect();
+    let spec = TopicSpec { name: name.clone(), partitions, replicas, configs };
+    let changes = match client.connect()?.create_topic(&spec, dry_run) {
+        Err(error) if error.kind == ErrorKind::AlreadyExists && if_not_exists => None,
+        Err(error) if error.kind == ErrorKind::AlreadyExists => {
+            return Err(error.and("Change it with `corelog topic alter`, or pass --if-not-exists").into());
+        }
+        created => Some(created?),
+    };
+    client.print(&json!({ "changes": changes.as_slice(), "dry_run": dry_run }), |_| match &changes {
+        None => format!("Topic {name} exists already."),
+        Some(change) if dry_run => format!("{}\n{DRY_RUN}", render_change(change)),
+        Some(change) if change.partitions < 0 || change.replicas < 0 => format!("Created topic {name}."),
+        Some(change) => format!("Created topic {name} with {}.", shape(change.partitions, change.replicas)),
+    });
+    SUCCESS
+}
+
+fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
+    let AlterArgs { topic, partitions, configs, unset, confirm } = args;
+    if let Some((key, _)) = configs.iter().find(|(key, _)| unset.contains(key)) {
+        return Err(Failure::usage(format!("Pass {key} to either --config or --unset")));
+    }
+    let set = configs.into_iter().map(|(key, value)| (key, Some(value)));
+    let configs = set.chain(unset.into_iter().map(|key| (key, None))).collect();
+    let spec = TopicSpec { name: topic.clone(), partitions, replicas: None, configs };
+    if spec.partitions.is_none() && spec.configs.is_empty() {
+        return Err(Failure::usage("No change is given; see `corelog topic alter --help`"));
+    }
+    let admin = client.connect()?;
+    let change = Some(admin.plan_topic(&spec)?).filter(|change| !change.is_empty());
+    if let Some(change) = &change {
+        client.say(&render_change(change));
+        let confirm = ConfirmArgs { yes: confirm.yes || !change.may_delete_records(), ..confirm };
+        if confirm.confirm(&format!("Change topic {topic}?"))? {
+            admin.change_topic(change)?;
+        }
+    }
+    client.print(&json!({ "changes": change.as_slice(), "dry_run": confirm.dry_run }), |_| match change {
+        None => format!("Topic {topic} already has these settings."),
+        Some(_) if confirm.dry_run => DRY_RUN.to_owned(),
+        Some(_) => format!("Changed topic {topic}."),
+    });
+    SUCCESS
+}
+
+fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> Outcome {
+    let admin = client.connect()?;
+    names.sort();
+    names.dedup();
+    let topics = names.iter().map(|name| admin.topic(name)).collect::<Result<Vec<_>, _>>()?;
+    if let Some(topic) = topics.iter().find(|topic| topic.is_internal) {
+        let name = &topic.name;
+        return Err(format!(
+            "Topic {name} is internal, and deleting it would lose the state of groups or transactions"
+        )
+        .into());
+    }
+    let described =
+        topics.iter().map(|topic| format!("{} ({})", topic.name, count(topic.partitions.len(), "partition")));
+    let described = described.collect::<Vec<_>>().join(", ");
+    if confirm.confirm(&format!("Delete {described} and all records?"))? {
+        for topic in &topics {
+            admin.delete_topic(&topic.name, topic.id)?;
+            client.say(&format!("Deleted topic {}.", topic.name));
+        }
+    }
+    client.print(&json!({ "topics": names, "dry_run": confirm.dry_run }), |_| match confirm.dry_run {
+        true => format!("This would delete {described}.\n{DRY_RUN}"),
+        false => String::new(),
+    });
+    SUCCESS
+}
+
+fn trim(client: &ClientArgs, TrimArgs { topic, to, partitions, confirm }: &TrimArgs) -> Outcome {
+    let admin = client.connect()?;
+    let trims = admin.plan_trim(topic, partitions, *to)?;
+    let deleted = |it: &Trim| it.start_offset - it.old_start_offset;
+    // Compaction and transaction markers leave offsets without records.
+    let total = format!("up to {}", count(trims.iter().map(deleted).sum::<i64>(), "record"));
+    if !trims.is_empty() {
+        let rows =
+            trims.iter().map(|it| [it.partition.into(), it.old_start_offset, it.start_offset, deleted(it)].map(number));
+        client.say(&table(["PARTITION", "OLD START", "NEW START", "DELETED"], rows));
+        if confirm.confirm(&format!("Delete {total} of topic {topic}?"))? {
+            let results = admin.trim(topic, &trims)?;
+            let failures: Vec<_> = results.into_iter().filter_map(|(key, it)| Some(it.err()?.about(key))).collect();
+            if let Some(first) = failures.first() {
+                let done = trims.len() - failures.len();
+                return Err(first.clone().and(format!("Trimmed {done} of {}", count(trims.len(), "partition"))).into());
+            }
+        }
+    }
+    client.print(&json!({ "topic": topic, "partitions": trims, "dry_run": confirm.dry_run }), |_| match () {
+        () if trims.is_empty() => format!("Topic {topic} has no records before that position."),
+        () if confirm.dry_run => DRY_RUN.to_owned(),
+        () => format!("Deleted {total}."),
+    });
+    SUCCESS
+}

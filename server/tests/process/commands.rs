@@ -1,0 +1,374 @@
+//! Tests the commands of server/docs/cli.md for topics, records, ACLs, users, quotas, contexts and completion.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::broker::{Broker, Folder, await_some};
+use crate::cli::{Cli, Ran};
+use crate::cluster::Cluster;
+use crate::security::{start, write_file};
+
+/// One command of each kind that contacts the cluster.
+const COMMANDS: [&str; 16] = [
+    "topic list",
+    "topic create new",
+    "topic describe t",
+    "topic alter t -p 9",
+    "topic delete t --yes",
+    "topic trim t --to latest --yes",
+    "topic produce t",
+    "topic consume t",
+    "acl list",
+    "acl set --user a --cluster --operation all",
+    "acl delete --user a --yes",
+    "user list",
+    "user delete a --yes",
+    "quota list",
+    "quota set --user a --produce 1MiB",
+    "quota delete --user a --yes",
+];
+
+fn single_node(test: &str) -> (Folder, Broker, Cli) {
+    let folder = Folder::new(test);
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    (folder, broker, cli)
+}
+
+fn produce(cli: &Cli, words: &str, input: impl AsRef<[u8]>) {
+    cli.run_with_input(&format!("topic produce {words}"), input.as_ref()).expect_status(0);
+}
+
+fn numbers(range: std::ops::Range<u32>) -> String {
+    range.map(|number| format!("{number}\n")).collect()
+}
+
+fn records(cli: &Cli, words: &str) -> Vec<Value> {
+    let lines = cli.ok(&format!("topic consume {words} --json"));
+    lines.lines().map(|line| serde_json::from_str(line).expect("a JSON line")).collect()
+}
+
+#[test]
+fn topics_are_created_changed_trimmed_and_deleted() {
+    let (_folder, _broker, cli) = single_node("commands-topics");
+    cli.ok("topic create orders --dry-run");
+    assert_eq!(cli.json("topic list"), json!([]));
+    cli.ok("topic create orders -p 2 -c retention.ms=7d -c retention.bytes=1GiB");
+    cli.fails("topic create orders", 1, "--if-not-exists");
+    cli.ok("topic create orders --if-not-exists");
+    cli.fails("topic create other -r 3", 1, "eplication factor");
+    cli.fails("topic create other -c retention.ms=1GiB", 2, "expected a duration");
+    cli.fails("topic describe odrers", 1, "Did you mean orders?");
+    cli.fails("topic describe a/b", 1, "not a valid topic name");
+    assert!(cli.ok("topic describe orders").contains("604800000 (7 d)"));
+
+    let config = |name: &str| cli.json("topic describe orders")["configs"][name].clone();
+    cli.ok("topic alter orders -p 3 -c retention.ms=8d");
+    cli.fails("topic alter orders -c retention.ms=1d", 2, "--yes");
+    cli.ok("topic alter orders -c retention.ms=1d --dry-run");
+    cli.fails("topic alter orders -p 2 -c retention.ms=9d", 1, "cannot be removed");
+    cli.fails("topic alter orders -c retension.ms=9d", 1, "Did you mean retention.ms?");
+    assert_eq!(config("retention.ms")["value"], "691200000");
+    cli.ok("topic alter orders --unset retention.bytes --yes");
+    assert_eq!(config("retention.bytes")["source"], "default");
+    assert_eq!(cli.json("topic list")[0]["partitions"], 3);
+
+    produce(&cli, "orders -p 1", numbers(0..10));
+    cli.fails("topic trim orders -p 1 --to 11 --yes", 1, "ends at offset 10");
+    cli.fails("topic trim orders -p 7 --to 1 --yes", 1, "no partition 7");
+    cli.fails("topic trim orders -p 1 --to 9", 2, "--yes");
+    cli.ok("topic trim orders --to latest --dry-run");
+    cli.ok("topic trim orders -p 1 --to 4 --yes");
+    assert_eq!(cli.ok("topic consume orders"), numbers(4..10));
+    let partition = &cli.json("topic describe orders")["partitions"][1];
+    assert_eq!([&partition["start_offset"], &partition["end_offset"]], [4, 10]);
+
+    cli.fails("topic delete orders", 2, "--yes");
+    cli.fails("topic delete orders absent --yes", 1, "absent does not exist");
+    cli.ok("topic delete orders --dry-run");
+    cli.json("topic delete orders --yes");
+    assert_eq!(cli.json("topic list"), json!([]));
+}
+
+#[test]
+fn records_are_selected_and_copied_without_loss() {
+    let (_folder, _broker, cli) = single_node("commands-records");
+    cli.ok("topic create a -p 3");
+    let written = [
+        json!({"partition": 0, "offset": 0, "timestamp": 1000, "key": null, "value": "", "headers": []}),
+        json!({"partition": 0, "offset": 1, "timestamp": 2000, "key": "k", "value": null, "headers": [
+            {"key": "h", "value": null}, {"key": "h", "value": {"base64": "/w=="}}]}),
+        json!({"partition": 2, "offset": 0, "timestamp": 3000, "key": {"base64": "gAA="}, "value": "a\n\u{1b}", "headers": []}),
+    ];
+    produce(&cli, "a --format json", written.iter().map(|record| format!("{record}\n")).collect::<String>());
+    assert_eq!(records(&cli, "a"), written);
+    for codec in ["gzip", "snappy", "lz4", "zstd"] {
+        cli.ok(&format!("topic create {codec} -p 3"));
+        produce(&cli, &format!("{codec} --format json -z {codec}"), cli.ok("topic consume a --format json"));
+        assert_eq!(records(&cli, codec), written);
+    }
+    assert_eq!(records(&cli, "a --from @1500 --until 1970-01-01T00:00:03Z"), written[1..2]);
+    assert_eq!(records(&cli, "a --key k"), written[1..2]);
+    assert_eq!(records(&cli, "a --grep ^a"), written[2..]);
+    assert_eq!(records(&cli, "a --from -1"), written[1..]);
+    assert_eq!(records(&cli, "a -n 1"), written[..1]);
+    assert!(records(&cli, "a --from -15m").is_empty() && records(&cli, "a --from latest").is_empty());
+
+    // Kafka's murmur2 of "abc" is 479470107.
+    cli.ok("topic create keyed -p 10");
+    produce(&cli, "keyed --key-separator : -H from=test", "abc:x:y");
+    assert_eq!(cli.ok("topic consume keyed -p 7 --key-separator = --grep test"), "abc=x:y\n");
+
+    cli.ok("topic create small -c max.message.bytes=2000");
+    produce(&cli, "small", numbers(0..3000));
+    assert_eq!(cli.ok("topic consume small"), numbers(0..3000));
+    for (flags, input, message) in [
+        (
+            "--format json",
+            "{\"value\":\"v\"}\n{\"key\":\"k\"}\n".to_owned(),
+            "Line 2 is invalid: missing field `value`",
+        ),
+        ("--format json", "{\"value\":\"v\",\"partition\":1}".to_owned(), "--repartition"),
+        ("--key-separator :", "v".to_owned(), "key separator"),
+        ("", "v".repeat(3000), "acknowledged 0 records"),
+    ] {
+        let ran = cli.run_with_input(&format!("topic produce small {flags}"), input.as_bytes()).expect_status(1);
+        assert!(ran.stderr.contains(message), "{ran:?}");
+    }
+    assert_eq!(cli.ok("topic consume small --from 3000"), "v\n");
+    cli.fails("topic consume small --grep (", 2, "unclosed group");
+    cli.fails("topic produce smal", 1, "Did you mean small?");
+
+    for words in ["topic list", "topic consume small"] {
+        let (reader, closed) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        Ran::from(cli.command(words).stdout(closed).output().expect("the process runs")).expect_status(0);
+        let full = fs::File::create("/dev/full").expect("the device exists");
+        Ran::from(cli.command(words).stdout(full).output().expect("the process runs")).expect_status(1);
+    }
+}
+
+#[test]
+fn produce_and_consume_survive_the_loss_of_the_leader() {
+    let mut cluster = Cluster::of_three(177, &[0, 1, 2]);
+    let cli =
+        Cli::new(format!("{},{}", cluster.client_address(0), cluster.client_address(1))).with(&["--timeout", "60s"]);
+    let topic = crate::client::TOPIC;
+    let mut consumer =
+        cli.command(&format!("topic consume {topic} --from 1 --follow -n 2000")).spawn().expect("it runs");
+    let mut producer = cli.command(&format!("topic produce {topic}")).stdin(Stdio::piped()).spawn().expect("it runs");
+    let (mut input, mut output) =
+        (producer.stdin.take().expect("a pipe"), BufReader::new(consumer.stdout.take().expect("a pipe")));
+    let mut consumed = String::new();
+    for round in 0..20 {
+        input.write_all(numbers(round * 100..(round + 1) * 100).as_bytes()).expect("the producer runs");
+        if round == 10 {
+            cluster.kill(0);
+        }
+        (0..100)
+            .for_each(|_| assert_ne!(output.read_line(&mut consumed).expect("a line"), 0, "the consumer has ended"));
+    }
+    drop(input);
+    Ran::from(producer.wait_with_output().expect("the producer ends")).expect_status(0);
+    Ran::from(consumer.wait_with_output().expect("the consumer ends")).expect_status(0);
+    assert_eq!(consumed, numbers(0..2000));
+    assert_eq!(cli.ok(&format!("topic consume {topic} --from 1")), consumed);
+
+    // Without a quorum, the topics can still be listed, and a change has an unknown outcome.
+    cluster.kill(2);
+    let cli = cluster.cli(1);
+    assert!(cli.ok("topic list").contains(topic));
+    let ran = cli.run("topic create new").expect_status(1);
+    assert!(ran.stderr.contains("majority") && ran.stderr.contains("may still take effect"), "{ran:?}");
+}
+
+#[test]
+fn apply_shows_a_diff_and_converges() {
+    let (folder, _broker, cli) = single_node("commands-apply");
+    let apply = |text: &str, flags: &str| {
+        write_file(&folder, "topics.toml", text);
+        cli.with(&["-f", &folder.path("topics.toml").to_string_lossy()]).run(&format!("apply {flags}"))
+    };
+    cli.ok("topic create old -c segment.ms=1h");
+    let file = "[[topic]]\nname = 'new'\npartitions = 2\nconfig = { cleanup.policy = ['compact', 'delete'] }\n\
+                [[topic]]\nname = 'old'\npartitions = 3\nreplicas = 1\n[topic.config]\n'retention.ms' = '1d'\n";
+    let diff = "+ new: 2 partitions, 1 replica\n    cleanup.policy: compact,delete\n~ old\n    partitions: 1 -> 3\n    \
+                retention.ms: 604800000 (7 d) -> 86400000 (1 d)\n    This can delete records.\n";
+    assert_eq!(apply(file, "").expect_status(2).stdout, diff);
+    apply(file, "--dry-run").expect_status(0);
+    for (wrong, right, message) in [
+        ("replicas = 2", "replicas = 1", "topic alter old --replicas 2"),
+        ("partition = 3", "partitions = 3", "unknown field `partition`"),
+        ("'new'", "'old'", "listed twice"),
+        ("'soon'", "'1d'", "retention.ms"),
+    ] {
+        let ran = apply(&file.replace(right, wrong), "--yes").expect_status(1);
+        assert!(ran.stderr.contains(message), "{ran:?}");
+    }
+    assert_eq!(cli.json("topic list").as_array().map(Vec::len), Some(1));
+
+    // Of two concurrent runs, one may fail, and a further run finishes the work.
+    write_file(&folder, "topics.toml", file);
+    let with_file = cli.with(&["-f", &folder.path("topics.toml").to_string_lossy()]);
+    let runs = [(); 2].map(|()| with_file.command("apply --yes").spawn().expect("the process runs"));
+    for run in runs {
+        let ran = Ran::from(run.wait_with_output().expect("the process ends"));
+        assert!(matches!(ran.status, 0 | 1), "{ran:?}");
+    }
+    apply(file, "--yes").expect_status(0);
+    assert_eq!(apply(file, "--json").expect_status(0).json()["changes"], json!([]));
+    let pruned = apply(file, "--prune-configs --yes --json").expect_status(0).json();
+    assert_eq!(pruned["changes"][0]["configs"], json!([{"name": "segment.ms", "old": "3600000", "new": null}]));
+}
+
+#[test]
+fn users_acls_and_quotas_take_effect() {
+    let folder = Folder::new("commands-security");
+    write_file(&folder, "users", "admin=first\n");
+    let flags = "--listen SASL_PLAINTEXT://127.0.0.1:0 --scram-users users --set super.users=User:admin \
+                 --set authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    let broker = start(&folder, flags).expect("the broker starts");
+    let log_in = |user: &str, password: &str| {
+        let login = format!("sasl.jaas.config=ScramLoginModule required username={user} password={password};");
+        write_file(
+            &folder,
+            password,
+            &format!("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n{login}"),
+        );
+        Cli::new(broker.address).with(&["--command-config", &folder.path(password).to_string_lossy()])
+    };
+    let (admin, app) = (log_in("admin", "first"), log_in("app", "second"));
+    Cli::new(broker.address).fails("topic list", 1, "--command-config");
+    app.fails("topic list", 1, "invalid credentials");
+    admin.fails("user set app", 2, "--password-file");
+    admin.fails("user set app --password-file -", 1, "not empty");
+    admin.run_with_input("user set app --password-file -", b"second\n").expect_status(0);
+    assert_eq!(admin.json("user list")[1], json!({"name": "app", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}));
+
+    admin.ok("topic create t");
+    produce(&admin, "t", "v");
+    assert_eq!(app.json("topic list"), json!([]));
+    COMMANDS[1..].iter().for_each(|words| app.fails(words, 1, "Permission denied: this needs "));
+    admin.ok("acl set --user app --topic t --operation describe");
+    app.fails("topic consume t", 1, "corelog acl set --user NAME --operation read --topic t");
+    app.fails("topic delete t --yes", 1, "needs Delete on the topic t");
+    assert!(app.run_with_input("topic produce t", b"w").expect_status(1).stderr.contains("needs Write on the topic t"));
+    admin.fails("acl set --user app --group g --operation write", 2, "has no operation write");
+    admin.fails("acl set --user app --topic t", 2, "No operation");
+    admin.ok("acl set --user app --topic t --group g --prefixed --producer --consumer");
+    produce(&app, "t", "w");
+    assert_eq!(app.ok("topic consume t"), "v\nw\n");
+    admin.ok("acl set --user * --topic t --operation read --deny");
+    app.fails("topic consume t", 1, "needs Read");
+    let acls = |flags: &str| admin.json(&format!("acl list {flags}")).as_array().map_or(0, Vec::len);
+    assert_eq!(["", "--user app", "--topic t", "--topic t --prefixed", "--deny"].map(acls), [7, 6, 2, 4, 1]);
+    admin.fails("acl delete --yes", 2, "Select the ACLs");
+    admin.fails("acl delete --user app", 2, "--yes");
+    admin.fails("acl delete --group g --yes", 1, "--prefixed");
+    admin.ok("acl delete --user app --prefixed --yes");
+    assert_eq!(acls(""), 2);
+
+    admin.ok("quota set --user app --default-client-id --produce 1MiB/s --request-percentage 50");
+    admin.ok("quota set --ip 10.0.0.1 --connections 5 --dry-run");
+    admin.fails("quota set --produce 1MiB", 2, "--user");
+    admin.fails("quota delete --user app --yes", 1, "does not exist");
+    admin.ok("quota delete --user app --default-client-id --only request-percentage --yes");
+    let quota = json!({"entity": {"user": "app", "client-id": null}, "limits": {"producer_byte_rate": 1_048_576.0}});
+    assert_eq!((admin.json("quota list"), admin.json("quota list --user other")), (json!([quota]), json!([])));
+
+    admin.fails("user delete ap --yes", 1, "Did you mean app?");
+    admin.ok("user delete app --yes");
+    app.fails("topic list", 1, "invalid credentials");
+}
+
+#[test]
+fn every_command_reports_an_unreachable_or_hung_cluster() {
+    let hung = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    for words in COMMANDS {
+        Cli::new("127.0.0.1:1").fails(words, 1, "Check that the cluster is running");
+        let cli = Cli::new(hung.local_addr().expect("a bound socket"));
+        cli.fails(&format!("{words} --timeout 50ms"), 1, "Check that the cluster is running");
+    }
+    Cli::new("localhost").fails("topic list", 2, "expected HOST:PORT");
+}
+
+#[test]
+fn a_change_is_not_repeated_after_its_response_is_lost() {
+    let (_folder, broker, cli) = single_node("commands-lost-response");
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let through_proxy = Cli::new(proxy.local_addr().expect("a bound socket"));
+    let address = broker.address;
+    // Forwards requests and responses, but closes the connection in place of a CreateTopics response.
+    std::thread::spawn(move || -> std::io::Result<()> {
+        fn frame(from: &mut impl std::io::Read) -> std::io::Result<Vec<u8>> {
+            let mut frame = vec![0; 4];
+            from.read_exact(&mut frame)?;
+            frame.resize(4 + u32::from_be_bytes([frame[0], frame[1], frame[2], frame[3]]) as usize, 0);
+            from.read_exact(&mut frame[4..]).map(|()| frame)
+        }
+        loop {
+            let (mut client, mut server) = (proxy.accept()?.0, std::net::TcpStream::connect(address)?);
+            while let Ok(request) = frame(&mut client) {
+                server.write_all(&request)?;
+                let response = frame(&mut server)?;
+                if request[4..6] == [0, 19] && request.ends_with(&[0, 0]) {
+                    break;
+                }
+                client.write_all(&response)?;
+            }
+        }
+    });
+    // `apply` reads first, so the client knows the cluster and would retry a read.
+    let ran = through_proxy.run_with_input("apply -f - --yes", b"[[topic]]\nname = 't'").expect_status(1);
+    assert!(ran.stderr.contains("may have been made") && !ran.stderr.contains("already exists"), "{ran:?}");
+    cli.ok("topic describe t");
+}
+
+#[test]
+fn contexts_and_completion_find_the_cluster() {
+    let (folder, broker, cli) = single_node("commands-contexts");
+    cli.ok("topic create orders");
+    let binary = Path::new(env!("CARGO_BIN_EXE_corelog"));
+    let shell = |script: &str| -> Ran {
+        let path = format!("{}:/usr/bin:/bin", binary.parent().expect("a directory").display());
+        let mut bash = Command::new("bash");
+        bash.args(["-c", script]).env_clear().env("PATH", path).env("XDG_CONFIG_HOME", folder.path("config"));
+        bash.env("ADDRESS", broker.address.to_string()).output().expect("bash runs").into()
+    };
+    let complete = |words: &str, last: &str| {
+        let set = format!("COMP_WORDS=(corelog {words} '{last}'); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))");
+        let script =
+            format!("eval \"$(corelog completions bash)\"; {set}; _corelog corelog '{last}'; echo ${{COMPREPLY[*]}}");
+        shell(&script).expect_status(0).stdout.trim().to_owned()
+    };
+    assert_eq!(complete("cluster", "repl"), "replace-disk");
+    // Bash splits an address at the colon.
+    let address = broker.address.to_string().replace(':', " : ");
+    await_some("a topic name", || (complete(&format!("topic describe -b {address}"), "or") == "orders").then_some(()));
+    assert_eq!(complete("topic describe -b 127.0.0.1 : 1", "or"), "");
+
+    shell("for n in 1 2 3 4; do corelog context set down$n -b 127.0.0.1:1 & done; corelog context set up -b $ADDRESS --use; wait")
+        .expect_status(0);
+    assert_eq!(shell("corelog context list --json").json()["contexts"].as_object().map(|all| all.len()), Some(5));
+    let file = fs::metadata(folder.path("config/corelog/contexts.json")).expect("the file exists");
+    assert_eq!(file.permissions().mode() & 0o777, 0o600);
+    assert_eq!(complete("context use", "u"), "up");
+    for (script, status) in [
+        ("corelog topic describe orders", 0),
+        ("corelog topic --context down1 describe orders", 1),
+        ("CORELOG_CONTEXT=down1 corelog topic describe orders", 1),
+        ("CORELOG_BOOTSTRAP=127.0.0.1:1 corelog topic describe orders", 1),
+        ("CORELOG_BOOTSTRAP=127.0.0.1:1 corelog topic describe orders --context up", 0),
+        ("corelog context use absent", 1),
+        ("corelog context use down1 && CORELOG_BOOTSTRAP_SERVER=$ADDRESS corelog topic describe orders", 0),
+        ("corelog context delete down1 && corelog context use down1", 1),
+    ] {
+        assert_eq!(shell(script).status, status, "{script}");
+    }
+}

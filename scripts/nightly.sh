@@ -17,7 +17,7 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds large-failover fuzz faults kill9
-  kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup deploy soak)
+  kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -93,6 +93,7 @@ step_many_cpus() {
   CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_unprivileged --workspace --no-fail-fast
 }
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
+step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }
 step_deploy() { scripts/check/deploy.sh; }
 step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
 

@@ -33,6 +33,7 @@ class Broker:
             listeners = ",".join([*listeners, f"CONTROLLER://127.0.0.1:{port + 2}"])
             command = [Path(__file__).with_name("kafka-server.sh"), KAFKA_LIBS, work / name, str(port), str(port + 2)]
             command += [*SETTINGS, f"listeners={listeners}", f"advertised.listeners={listeners}"]
+            command += ["listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT"]
             command += ["sasl.enabled.mechanisms=SCRAM-SHA-512", "listener.name.sasl_plaintext.scram-sha-512."
                         "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;"]
         else:
@@ -167,8 +168,8 @@ def check_groups(broker):
     output = subprocess.run(tool, text=True, capture_output=True, check=True, timeout=180).stdout
     head, *rows = [line.split() for line in output.splitlines() if line.startswith(("GROUP", "billing"))]
     same(offsets("billing", "lag"), {int(row[head.index("PARTITION")]): int(row[head.index("LAG")]) for row in rows})
-    broker.fails("group seek billing --to earliest --yes", "member")
-    broker.fails("group delete billing --yes", "member")
+    broker.fails("group seek billing --to earliest --yes", "has running consumers")
+    broker.fails("group delete billing --yes", "has running consumers")
     consumer.close()
     broker.fails("group describe biling", "Did you mean billing?")
     broker.run("group copy billing backup")

@@ -42,7 +42,9 @@ fn check_response(response: &AlterUserScramCredentialsResponse<'_>) -> AdminResu
 impl AdminClient {
     /// Returns the SCRAM users, sorted by name.
     pub(crate) fn users(&self) -> AdminResult<Vec<User>> {
-        self.read(Target::Any, &DescribeUserScramCredentialsRequest { users: None }, 0..=0, |response| {
+        // An empty list means all users, as null does. Apache Kafka never responds when it denies a request with null.
+        let request = DescribeUserScramCredentialsRequest { users: Some(Vec::new()) };
+        self.read(Target::Any, &request, 0..=0, |response| {
             check_error(response.error_code, response.error_message.as_deref())?;
             let mut users = Vec::new();
             for it in &response.results {

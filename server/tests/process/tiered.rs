@@ -285,7 +285,7 @@ fn only_status_and_verify_are_allowed_without_alter() {
         [&["claim"][..], &["restore", "--confirm", "x"], &["adopt", TOPIC, "--partition", "0", "--empty", "--yes"]]
     {
         let (status, output) = tiered.remote(words);
-        assert!(status == 1 && output.to_lowercase().contains("authoriz"), "{output}");
+        assert!(status == 1 && output.contains("needs Alter on the cluster"), "{output}");
     }
 }
 

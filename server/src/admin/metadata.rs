@@ -24,6 +24,12 @@ impl TopicPartition {
         TopicPartition { topic: topic.into(), partition }
     }
 
+    /// Parses the displayed form, such as `orders-3`.
+    pub(crate) fn parse(text: &str) -> Option<TopicPartition> {
+        let (topic, index) = text.rsplit_once('-').filter(|(topic, _)| !topic.is_empty())?;
+        Some(TopicPartition::new(topic, index.parse().ok()?)).filter(|parsed| parsed.to_string() == text)
+    }
+
     /// Splits sorted partitions into one slice per topic, as most requests list them.
     pub(crate) fn by_topic(sorted: &[TopicPartition]) -> impl Iterator<Item = (&str, &[TopicPartition])> {
         sorted.chunk_by(|a, b| a.topic == b.topic).map(|partitions| (partitions[0].topic.as_str(), partitions))

@@ -7,10 +7,13 @@
 pub(crate) mod acls;
 mod client;
 pub(crate) mod clock;
+pub(crate) mod cluster_configs;
 pub(crate) mod configs;
 mod connection;
 pub(crate) mod credentials;
+pub(crate) mod elections;
 mod error;
+pub(crate) mod features;
 pub(crate) mod log_dirs;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
@@ -24,6 +27,8 @@ mod remote;
 mod routing;
 pub(crate) mod status;
 pub(crate) mod topics;
+pub(crate) mod transactions;
+pub(crate) mod units;
 pub(crate) mod users;
 pub(crate) mod writer;
 

@@ -14,7 +14,10 @@ use engine::quorum::unsafe_recovery::{self, Survivor};
 use engine::version::Version;
 use serde_json::json;
 
-use super::args::{ClientArgs, ConfirmArgs};
+use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::cluster_config::{self, ConfigCommand};
+use super::elect::{self, ElectArgs};
+use super::features::{self, FeaturesArgs};
 use super::operations::{self, MoveArgs, MovesArgs};
 use super::outcome::{Outcome, SUCCESS};
 use super::status;
@@ -55,6 +58,12 @@ pub enum ClusterCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Show and change broker configs, for all nodes or for one
+    Config(Family<ConfigCommand>),
+    /// Show and change the feature levels
+    Features(FeaturesArgs),
+    /// Give partitions their preferred leader, or bring offline partitions back with --unclean
+    Elect(ElectArgs),
     /// Finish a rolling upgrade: enable the formats of the new release by raising the feature level corelog.version.
     /// Afterwards, no node can be rolled back to a release without that level
     Upgrade {
@@ -133,6 +142,9 @@ pub(super) fn cluster(command: ClusterCommand) -> Outcome {
             return operations::run(&client, &Goal::Rebalance, moves, confirm);
         }
         ClusterCommand::Moves { args, client } => return operations::moves(&client, &args),
+        ClusterCommand::Config(family) => return cluster_config::run(family),
+        ClusterCommand::Features(args) => return features::run(args),
+        ClusterCommand::Elect(args) => return elect::run(args),
         ClusterCommand::Upgrade { client, to, dry_run } => upgrade(&client, to, dry_run),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),

@@ -5,9 +5,12 @@ mod apply;
 pub mod args;
 pub mod cert;
 pub mod cluster;
+pub mod cluster_config;
 mod completion;
 mod context;
 mod contexts;
+pub mod elect;
+pub mod features;
 pub mod generate;
 pub mod host;
 pub mod log;
@@ -20,6 +23,7 @@ mod records;
 pub mod remote;
 mod status;
 mod topic;
+pub mod txn;
 mod user;
 mod values;
 
@@ -37,6 +41,7 @@ use self::node::NodeCommand;
 pub use self::outcome::with_period;
 use self::outcome::{Outcome, SUCCESS};
 use self::remote::RemoteCommand;
+use self::txn::TxnCommand;
 use crate::config::Serve;
 
 const EXAMPLES: &str = "Environment:
@@ -112,6 +117,8 @@ pub enum Command {
     Cluster(ClusterCommand),
     /// Drain or decommission a node
     Node(Family<NodeCommand>),
+    /// List and abort transactions, and find hanging ones
+    Txn(Family<TxnCommand>),
     /// Inspect tiered storage, and restore a cluster from its remote store
     #[command(subcommand)]
     Remote(RemoteCommand),
@@ -163,6 +170,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Context(family) => context::run(family),
         Command::Cluster(command) => cluster::cluster(command),
         Command::Node(family) => node::run(family),
+        Command::Txn(family) => txn::run(family),
         Command::Remote(command) => remote::run(command),
         Command::Metadata(command) => done(cluster::metadata(command)),
         Command::Cert(args) => done(cert::generate(&args)),

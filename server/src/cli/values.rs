@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::admin::TopicPartition;
 use crate::admin::clock::wall_clock_ms;
 use crate::admin::offsets::Position;
 
@@ -54,6 +55,11 @@ fn rfc3339_ms(text: &str) -> Option<i64> {
     let midnight = if local.len() == DATE_LENGTH { "T00:00:00" } else { "" };
     let since = humantime::parse_rfc3339_weak(&format!("{local}{midnight}")).ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(since.as_millis() as i64 - offset_minutes * 60_000)
+}
+
+/// Parses a partition, such as `orders-3`.
+pub(super) fn partition(text: &str) -> Result<TopicPartition, String> {
+    TopicPartition::parse(text).ok_or("expected a topic and a partition number, such as orders-3".to_owned())
 }
 
 /// Parses a position in a partition: `earliest`, `latest`, an offset, `-N` for N offsets before the end, or a time as

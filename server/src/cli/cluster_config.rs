@@ -1,0 +1,135 @@
+//! The `corelog cluster config` commands.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::outcome::{Outcome, SUCCESS};
+use super::{output, values};
+use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
+use crate::admin::configs::{ConfigChanges, ConfigSource};
+
+/// The subcommands of `corelog cluster config`.
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// List the broker configs that are set, with the source of each value
+    List {
+        /// Also list the configs that have their default
+        #[arg(long)]
+        all: bool,
+        /// Show only this node
+        #[arg(long, value_name = "ID")]
+        node: Option<i32>,
+    },
+    /// Show broker configs by name
+    Get {
+        /// The names of the configs
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Show only this node
+        #[arg(long, value_name = "ID")]
+        node: Option<i32>,
+    },
+    /// Change broker configs without a restart. Asks first if that can delete records
+    Set {
+        /// The new values. Durations and sizes may have units, as in log.retention.ms=7d
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = values::config)]
+        configs: Vec<(String, String)>,
+        /// The nodes to change.
+        #[command(flatten)]
+        scope: ChangeScope,
+    },
+    /// Remove values that were set with this command, so that the next source applies again
+    Delete {
+        /// The names of the configs
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// The nodes to change.
+        #[command(flatten)]
+        scope: ChangeScope,
+    },
+}
+
+/// The flags of a change of broker configs.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct ChangeScope {
+    /// Change only this node. Its value takes precedence over the value for all nodes
+    #[arg(long, value_name = "ID")]
+    node: Option<i32>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+pub(super) fn run(Family { command, client }: Family<ConfigCommand>) -> Outcome {
+    match command {
+        ConfigCommand::List { all, node } => {
+            let mut configs = client.connect()?.cluster_configs(node)?;
+            configs.configs.retain(|it| all || it.entry.source != ConfigSource::Default);
+            show(&client, &configs, &[])
+        }
+        ConfigCommand::Get { names, node } => {
+            let (mut configs, mut unset) = (client.connect()?.cluster_configs(node)?, Vec::new());
+            for name in &names {
+                unset.extend(configs.values_of(name)?.is_empty().then_some(name.as_str()));
+            }
+            configs.configs.retain(|it| names.contains(&it.name));
+            show(&client, &configs, &unset)
+        }
+        ConfigCommand::Set { configs, scope } => {
+            change(&client, &configs.into_iter().map(|(name, value)| (name, Some(value))).collect(), scope)
+        }
+        ConfigCommand::Delete { names, scope } => {
+            change(&client, &names.into_iter().map(|name| (name, None)).collect(), scope)
+        }
+    }
+}
+
+fn show(client: &ClientArgs, configs: &ClusterConfigs, unset: &[&str]) -> Outcome {
+    client.print(configs, |configs| {
+        let row = |NodeConfig { name, entry, nodes }: &NodeConfig| {
+            let value = if entry.is_sensitive { "(hidden)".to_owned() } else { output::or_dash(entry.value.as_ref()) };
+            let nodes = if nodes.len() > 1 && *nodes == configs.nodes { "all".to_owned() } else { output::list(nodes) };
+            let is_dynamic = if entry.is_read_only { "no" } else { "yes" };
+            [name.clone(), entry.source.name().to_owned(), is_dynamic.to_owned(), nodes, value]
+        };
+        let head = ["NAME", "SOURCE", "DYNAMIC", "NODES", "VALUE"];
+        let table = (!configs.configs.is_empty()).then(|| output::table(head, configs.configs.iter().map(row)));
+        let unset = unset.iter().map(|name| format!("{name} is not set, so it has its default."));
+        table.into_iter().chain(unset).collect::<Vec<_>>().join("\n")
+    });
+    configs.warnings.iter().for_each(|warning| output::note(warning));
+    SUCCESS
+}
+
+fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, confirm }: ChangeScope) -> Outcome {
+    let (admin, dry_run) = (client.connect()?, confirm.dry_run);
+    let updates = admin.alter_cluster_configs(node, changes, true)?;
+    let scope = node.map_or("all nodes".to_owned(), |id| format!("node {id}"));
+    let destructive = updates.iter().filter(|it| it.may_delete_records).map(|it| {
+        let new = it.value.as_deref().unwrap_or("its next source");
+        let old =
+            if it.old_values.is_empty() { String::new() } else { format!(" from {}", it.old_values.join(" or ")) };
+        format!("{}{old} to {new}", it.name)
+    });
+    let destructive = destructive.collect::<Vec<_>>().join(", and ");
+    let question = format!("Change {destructive} for {scope}? This can delete records of every topic.");
+    if (ConfirmArgs { yes: confirm.yes || destructive.is_empty(), ..confirm }).confirm(&question)? {
+        admin.alter_cluster_configs(node, changes, false)?;
+    }
+    let line = |ConfigUpdate { name, is_deleted, value, overridden_on, .. }: &ConfigUpdate| {
+        let verb = match (dry_run, is_deleted) {
+            (false, false) => "Set",
+            (false, true) => "Deleted",
+            (true, false) => "Would set",
+            (true, true) => "Would delete",
+        };
+        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
+        let overrides = overridden_on.iter().map(|id| {
+            format!("\nNode {id} keeps its own value until `corelog cluster config delete {name} --node {id}`.")
+        });
+        format!("{verb} {name}{value} for {scope}.{}", String::from_iter(overrides))
+    };
+    let result = json!({ "node": node, "dry_run": dry_run, "changes": updates });
+    client.print(&result, |_| updates.iter().map(line).collect::<Vec<_>>().join("\n"));
+    SUCCESS
+}

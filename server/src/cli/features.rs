@@ -1,0 +1,68 @@
+//! The `corelog cluster features` commands.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::args::{ClientArgs, ConfirmArgs};
+use super::outcome::{Outcome, SUCCESS};
+use super::{output, values};
+use crate::admin::features::{Feature, FeatureChange};
+
+/// The arguments of `corelog cluster features`.
+#[derive(Debug, Args)]
+pub struct FeaturesArgs {
+    #[command(subcommand)]
+    command: Option<FeaturesCommand>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum FeaturesCommand {
+    /// List the features with their finalized and supported levels (the default command)
+    List,
+    /// Raise or lower the levels of features
+    Set {
+        /// The new levels, such as share.version=1
+        #[arg(required = true, value_name = "NAME=LEVEL", value_parser = parse_level)]
+        levels: Vec<(String, i16)>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Raise every feature to the highest level that all brokers support
+    Upgrade(ConfirmArgs),
+}
+
+fn parse_level(text: &str) -> Result<(String, i16), String> {
+    let parsed = values::key_value(text).ok().and_then(|(name, level)| Some((name, level.parse().ok()?)));
+    parsed.filter(|(_, level)| *level >= 0).ok_or("expected NAME=LEVEL, such as share.version=1".to_owned())
+}
+
+pub(super) fn run(FeaturesArgs { command, client }: FeaturesArgs) -> Outcome {
+    let admin = client.connect()?;
+    let list = admin.features()?;
+    list.warnings.iter().for_each(|warning| output::note(warning));
+    let (changes, confirm) = match command.unwrap_or(FeaturesCommand::List) {
+        FeaturesCommand::Set { levels, confirm } => (list.changes_to(&levels.into_iter().collect())?, confirm),
+        FeaturesCommand::Upgrade(confirm) => (list.upgrades(), confirm),
+        FeaturesCommand::List => {
+            let row =
+                |it: &Feature| [it.name.clone(), it.level.to_string(), format!("{} to {}", it.min_level, it.max_level)];
+            client.print(&list, |list| output::table(["FEATURE", "LEVEL", "SUPPORTED"], list.features.iter().map(row)));
+            return SUCCESS;
+        }
+    };
+    let describe = |it: &FeatureChange| format!("{} from {} to {}", it.name, it.from, it.to);
+    let described = changes.iter().map(describe).collect::<Vec<_>>().join(", and ");
+    let mut text = "The features already have these levels.".to_owned();
+    if !changes.is_empty() {
+        admin.update_features(&changes, true)?;
+        text = format!("Would change {described}.");
+        if confirm.confirm(&format!("Change {described}? Some levels cannot be lowered again."))? {
+            admin.update_features(&changes, false)?;
+            text = format!("Changed {described}.");
+        }
+    }
+    client.print(&json!({ "changes": changes, "dry_run": confirm.dry_run }), |_| text);
+    SUCCESS
+}

@@ -81,11 +81,13 @@ pub enum Class {
     ZeroCopy,
     /// The caches and upload buffers of tiered storage.
     Remote,
+    /// The indexes of append times, and the measurements of consumer lag.
+    Lag,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 23] = [
+    pub const ALL: [Class; 24] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -109,6 +111,7 @@ impl Class {
         Class::ReadAhead,
         Class::ZeroCopy,
         Class::Remote,
+        Class::Lag,
     ];
 
     fn index(self) -> usize {
@@ -117,7 +120,7 @@ impl Class {
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
-        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote)
+        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -172,7 +175,7 @@ const fn class_shares(class: Class) -> u64 {
         // These borrow from the tail cache's share, all of it if necessary.
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
         // These borrow a limited part of the tail cache's share; see `SpareMemory`.
-        Class::ReadAhead | Class::ZeroCopy => 0,
+        Class::ReadAhead | Class::ZeroCopy | Class::Lag => 0,
         // Borrows up to seven shares from the tail cache; see `remote::memory`.
         Class::Remote => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.

@@ -4,6 +4,7 @@
 //! value is read atomically, but a set of values is not a consistent snapshot. Metric names and output formats are left
 //! to the exporter. A core reaches its metrics through [`crate::io::Io::stats`].
 
+pub mod groups;
 pub mod limits;
 
 use std::collections::BTreeMap;
@@ -456,6 +457,8 @@ pub struct CoreStats {
     pub acknowledged_not_durable: Gauge,
     /// Use and capacity of the limits on state that clients accumulate.
     pub limits: LimitTable,
+    /// The groups that the core coordinates, with their lag.
+    pub groups: groups::GroupSamples,
 }
 
 impl Default for CoreStats {
@@ -480,6 +483,7 @@ impl Default for CoreStats {
             memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),
             limits: LimitTable::default(),
+            groups: groups::GroupSamples::default(),
         }
     }
 }

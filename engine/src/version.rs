@@ -24,7 +24,8 @@ impl Version {
     pub const V3: Version = Version(3);
     /// Adds the features of Kafka 4.4, and replicates the time at which the leader received each record.
     pub const V4: Version = Version(4);
-    /// Marks the latest snapshot in the logs of the group and transaction coordinators, and adds cluster operations.
+    /// Marks the latest snapshot in the logs of the group and transaction coordinators, and adds cluster operations and
+    /// the index of append times.
     pub const V5: Version = Version(5);
 
     /// The oldest version that this build can read and write.

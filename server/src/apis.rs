@@ -110,6 +110,7 @@ served! {
     // Corelog's own APIs, which are not advertised.
     CorelogRemoteStorage,
     CorelogOperations,
+    CorelogLag,
 }
 
 impl Api {
@@ -152,6 +153,7 @@ impl Api {
                     | Api::DescribeTransactions
                     | Api::DescribeProducers
                     | Api::DescribeShareGroupOffsets
+                    | Api::CorelogLag
             )
     }
 

@@ -219,6 +219,7 @@ fn is_repeatable(api_key: ApiKey) -> bool {
             | ApiKey::FindCoordinator
             | ApiKey::DescribeGroups
             | ApiKey::ListGroups
+            | ApiKey::CorelogLag
             | ApiKey::ApiVersions
             | ApiKey::DescribeAcls
             | ApiKey::DescribeConfigs
@@ -312,6 +313,7 @@ fn serve<'c>(
         Api::FindCoordinator => Box::pin(handlers::coordinators::find(broker, context)),
         Api::Heartbeat => Box::pin(handlers::groups::heartbeat(broker, context)),
         Api::LeaveGroup => Box::pin(handlers::groups::leave(broker, context)),
+        Api::CorelogLag => Box::pin(handlers::lag::serve(broker, context)),
         Api::DescribeGroups => Box::pin(handlers::groups::describe(broker, context)),
         Api::ListGroups => Box::pin(handlers::groups::list(broker, context)),
         Api::DeleteGroups => Box::pin(handlers::groups::delete(broker, context)),

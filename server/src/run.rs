@@ -12,6 +12,7 @@ use std::time::Duration;
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io, LocalFuture};
 use engine::metadata::brokers::{Endpoint, EndpointType};
+use engine::node::group_lag::LagMonitor;
 use engine::node::{Core, Message};
 use futures_lite::future;
 
@@ -145,6 +146,10 @@ async fn serve_until_stopped(
     broker.io().spawn(Class::Foreground, publish_gauges(broker.clone(), connections.clone()));
     if config.node.cluster.is_some() && config.node.is_broker() {
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
+    }
+    if config.node.is_broker() {
+        let (monitor, broker) = (LagMonitor::new(broker.core.clone()), broker.clone());
+        broker.io().clone().spawn(Class::Background, monitor.run(move || broker.is_stopping()));
     }
     if first {
         broker.io().spawn(Class::Maintenance, engine::node::remote_admin::run_backups(broker.core.clone()));

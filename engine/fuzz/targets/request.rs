@@ -109,6 +109,7 @@ apis! {
     UnregisterController => UnregisterControllerRequest;
     CorelogRemoteStorage => CorelogRemoteStorageRequest;
     CorelogOperations => CorelogOperationsRequest;
+    CorelogLag => CorelogLagRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

@@ -242,6 +242,13 @@ impl Offsets {
         topics.map(|(topic, partitions)| (topic.as_str(), partitions.keys().copied()))
     }
 
+    /// Returns the group's topics, each with its (partition, committed offset) pairs.
+    pub(crate) fn committed(&self, group: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = (i32, i64)>)> {
+        self.groups.get(group).into_iter().flatten().map(|(topic, partitions)| {
+            (topic.as_str(), partitions.iter().map(|(partition, stored)| (*partition, stored.committed.offset)))
+        })
+    }
+
     fn is_pending(&self, group: &str, topic: &str, partition: i32) -> bool {
         is_pending(&self.open, &self.pending, group, topic, partition)
     }

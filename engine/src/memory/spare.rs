@@ -25,16 +25,39 @@ impl SpareMemory {
 
     /// Charges `bytes`, or returns `None` if that would exceed the limit.
     pub(crate) fn try_borrow(&self, bytes: usize) -> Option<Loan> {
-        let mut total = self.0.borrow_mut();
-        let fits = total.bytes + bytes <= total.budget.limit(total.class) / SPARE_DIVISOR;
-        (fits && total.try_grow(bytes)).then(|| Loan { total: self.0.clone(), bytes })
+        let mut loan = self.empty_loan();
+        loan.try_resize(bytes).then_some(loan)
+    }
+
+    /// Returns a loan of zero bytes, to be resized later.
+    pub(crate) fn empty_loan(&self) -> Loan {
+        Loan { total: self.0.clone(), bytes: 0 }
+    }
+}
+
+impl Loan {
+    /// Changes the loan to `bytes`. Returns false if it would grow beyond the limit.
+    pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
+        let fits = bytes <= self.bytes || {
+            let total = self.total.borrow();
+            total.bytes - self.bytes + bytes <= total.budget.limit(total.class) / SPARE_DIVISOR
+        };
+        if fits {
+            self.force_resize(bytes);
+        }
+        fits
+    }
+
+    /// Changes the loan to `bytes`, even beyond the limit. The caller must bound the amount in another way.
+    pub(crate) fn force_resize(&mut self, bytes: usize) {
+        let mut total = self.total.borrow_mut();
+        let sum = total.bytes - std::mem::replace(&mut self.bytes, bytes) + bytes;
+        total.force_resize(sum);
     }
 }
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        let mut total = self.total.borrow_mut();
-        let rest = total.bytes - self.bytes;
-        total.shrink_to(rest);
+        self.force_resize(0);
     }
 }

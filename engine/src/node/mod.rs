@@ -18,6 +18,7 @@ mod data_dir;
 mod disk_generation;
 mod events;
 pub mod fetch_sessions;
+pub mod group_lag;
 mod health;
 mod identity;
 pub(crate) mod journal_dir;

@@ -266,6 +266,7 @@ mod tests {
         let append = Append {
             has_remote_records: false,
             age_ms: 0,
+            append_ages: Vec::new(),
             leader_epoch: 0,
             unclean_epoch: -1,
             round: 0,

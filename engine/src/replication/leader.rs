@@ -348,6 +348,7 @@ impl Leader {
             bounds: log.bounds,
             has_remote_records: false,
             age_ms: 0,
+            append_ages: Vec::new(),
         }
     }
 

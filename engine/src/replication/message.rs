@@ -62,7 +62,7 @@ impl Field for Message {
 ///
 /// The follower can safely process a delayed or duplicated message. The formal replication model states this as rule
 /// R3.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     /// The sender's leader epoch.
     pub leader_epoch: i32,
@@ -97,6 +97,9 @@ pub struct Append {
     /// The minimum time in milliseconds since the partition's first leader received any of the batches; 0 if they are
     /// new or their age is unknown. An age, unlike a time, does not depend on the offset between two brokers' clocks.
     pub age_ms: u64,
+    /// When the first leader appended the batches; empty if it did so in the current second. Each entry has the offset
+    /// from which it applies, and the greatest and the least age of those records in milliseconds.
+    pub append_ages: Vec<(i64, u64, u64)>,
 }
 fields!(Append {
     leader_epoch,
@@ -113,7 +116,9 @@ fields!(Append {
     #[since(V3)]
     has_remote_records,
     #[since(V4)]
-    age_ms
+    age_ms,
+    #[since(V5)]
+    append_ages
 });
 
 impl Append {

@@ -212,6 +212,7 @@ impl Shard {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
         log.count_producers_in(&self.store.producers);
+        log.count_append_times_in(self.store.lag_memory.empty_loan());
         let mut partition = Partition::new(log, assignment, topic, config);
         self.lead_if_single_node(&mut partition, topic, id);
         self.store.dirty_logs.add(&partition.log);

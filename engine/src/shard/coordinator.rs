@@ -34,6 +34,7 @@ use super::storage::housekeeping::Housekeeper;
 use super::upcalls::{ReplicaEvents, Upcall};
 use crate::coordinator::group::config::GroupConfig;
 use crate::coordinator::group::interval::AssignmentIntervals;
+use crate::coordinator::group::positions::GroupPositions;
 use crate::coordinator::share_state::ShareConfig;
 use crate::coordinator::transaction::TransactionConfig;
 use crate::coordinator::{
@@ -276,6 +277,22 @@ impl Coordinators {
             self.context.partition_name(id)
         );
         self.markers_notify.notify();
+    }
+
+    /// Returns the `__consumer_offsets` partitions whose coordinators run on this core.
+    pub(crate) fn group_partitions(&self) -> Vec<PartitionId> {
+        self.slots.borrow().iter().filter(|(_, slot)| slot.kind == CoordinatorKind::Group).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the groups of coordinator `id` whose ids follow `after`, until they have `limit` partitions. Returns
+    /// none if the coordinator is loading or has moved.
+    pub(crate) fn group_positions(&self, id: PartitionId, after: Option<&str>, limit: usize) -> Vec<GroupPositions> {
+        match self.slots.borrow().get(&id).map(|slot| &slot.state) {
+            Some(SlotState::Active(StateMachine::Group(groups))) => {
+                groups.positions(&self.topics.borrow(), after, limit)
+            }
+            _ => Vec::new(),
+        }
     }
 
     fn is_loading(&self, id: PartitionId) -> bool {

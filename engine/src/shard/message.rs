@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::tiering::{AdoptionEffect, TierStatus};
@@ -42,6 +43,8 @@ pub enum Request {
     Await(Await),
     /// Looks up offsets by timestamp, or by a special value such as earliest or latest.
     ListOffsets(Vec<ListOffset>),
+    /// Measures the lag of a consumer at each offset. This broker must lead the partitions.
+    Lag(Vec<(PartitionId, i64)>),
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
@@ -118,6 +121,7 @@ impl Request {
             Request::Read(read) => read.parts.iter().all(|part| is_own(part.id)),
             Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
             Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
+            Request::Lag(parts) => parts.iter().all(|(id, _)| is_own(*id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::CopyRange(range) => is_own(range.id),
             Request::LogState(request) => is_own(request.id),
@@ -159,6 +163,8 @@ pub enum Reply {
     Await,
     /// One result per partition, in request order.
     ListOffsets(Vec<ListedOffset>),
+    /// One result per offset, in request order.
+    Lag(Vec<Result<PartitionLag, ErrorCode>>),
     /// One result per partition, in request order.
     EpochEnd(Vec<EpochEndResult>),
     /// This replica's copy of the batches that another replica requested to repair its corrupt log. May be incomplete
@@ -499,6 +505,24 @@ impl ListedOffset {
     pub fn unknown(error: ErrorCode) -> ListedOffset {
         ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 }
     }
+}
+
+/// How far a consumer at some offset is behind the end of a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct PartitionLag {
+    /// The log start offset.
+    pub start: i64,
+    /// The last stable offset.
+    pub stable_end: i64,
+    /// The high watermark.
+    pub end: i64,
+    /// The time since the first unconsumed record was appended, in milliseconds; 0 if there is no such record.
+    pub age_ms: u64,
+    /// True if the error of `age_ms` may exceed both two seconds and 5 %.
+    pub is_estimate: bool,
+    /// How near that record is to deletion: the greater of its age over `retention.ms`, and the size of the later
+    /// segments over `retention.bytes`. 0 without a limit or a record.
+    pub retention_ratio: f64,
 }
 
 /// One partition of an OffsetForLeaderEpoch request.

@@ -14,6 +14,7 @@ mod coordinator;
 mod corruption_log;
 pub mod exchange;
 mod fetch;
+mod lag;
 mod maintenance;
 pub mod message;
 pub(crate) mod node_events;
@@ -57,6 +58,7 @@ use coordinator::Coordinators;
 use coordinator::markers::MarkerSender;
 use exchange::Exchange;
 use fetch::Fetcher;
+use lag::LagReader;
 use maintenance::compaction::Compactor;
 use maintenance::delete_records::RecordDeleter;
 use maintenance::log_dir_moves::Moves;
@@ -125,9 +127,10 @@ pub(crate) struct Shard {
     repairs: Rc<Repairs>,
     pub(crate) remote: Rc<RemoteTier>,
     fetcher: Rc<Fetcher>,
+    pub(crate) lag: Rc<LagReader>,
     uploader: Rc<Uploader>,
     deleter: Rc<RecordDeleter>,
-    coordinators: Rc<Coordinators>,
+    pub(crate) coordinators: Rc<Coordinators>,
     marker_sender: Rc<MarkerSender>,
     shares: Rc<Shares>,
     disk_quota: Rc<DiskQuota>,
@@ -263,6 +266,7 @@ impl Shard {
         let repairs = Rc::new(Repairs::new(&context, &store, &router));
         let remote = Rc::new(RemoteTier::new(&context, start.remote_store));
         let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs, &remote));
+        let lag = Rc::new(LagReader::new(&context, &store, &fetcher));
         let uploader = Rc::new(Uploader::new(&context, &store, &remote, &fetcher, &replicas));
         let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper, &remote));
         let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
@@ -313,6 +317,7 @@ impl Shard {
             repairs,
             remote,
             fetcher,
+            lag,
             uploader,
             deleter,
             coordinators,
@@ -426,6 +431,10 @@ impl Shard {
                 io.spawn(Class::Foreground, async move {
                     reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(parts).await))
                 });
+            }
+            Request::Lag(offsets) => {
+                let lag = self.lag.clone();
+                io.spawn(Class::Background, async move { reply.send(Reply::Lag(lag.measure(offsets).await)) });
             }
             Request::EpochEnd(parts) => {
                 self.respond_per_part(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)

@@ -29,6 +29,7 @@ use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::segment::trash::Trash;
+use crate::memory::{Class as Memory, SpareMemory};
 use data_dirs::DataDirs;
 use dirty_logs::DirtyLogs;
 use tails::Tails;
@@ -51,6 +52,7 @@ pub(crate) struct LogStore {
     pub(super) descriptors: SegmentDescriptors,
     pub(super) tails: Tails,
     pub(super) producers: ProducerMemory,
+    pub(super) lag_memory: SpareMemory,
     pub(super) dirty_logs: DirtyLogs,
     /// Notified when a log start offset advances or a log is removed.
     pub(super) log_start_advanced: Notify,
@@ -77,6 +79,7 @@ impl LogStore {
             descriptors,
             tails: Tails::new(context),
             producers: ProducerMemory::new(context.io.clone(), &context.memory_budget),
+            lag_memory: SpareMemory::new(&context.memory_budget, Memory::Lag),
             dirty_logs: DirtyLogs::default(),
             log_start_advanced: Notify::default(),
             drained,

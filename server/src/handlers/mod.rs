@@ -13,6 +13,7 @@ pub mod credentials;
 pub mod fetch;
 pub mod group_offsets;
 pub mod groups;
+pub mod lag;
 mod loggers;
 pub mod logs;
 pub mod metadata;

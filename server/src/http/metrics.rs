@@ -3,6 +3,8 @@
 //! Invariant: each metric family appears once, with its HELP and TYPE lines before its samples.
 //! `server/docs/metrics.md` is generated from this output.
 
+mod groups;
+
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::Arc;
@@ -48,6 +50,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.limits();
     text.zero_copy();
     text.remote();
+    groups::render(&mut text, node);
     text.node(node);
     text.process(process);
     text.out
@@ -61,6 +64,7 @@ pub(crate) fn example() -> String {
     [&api.requests, &api.request_bytes, &api.response_bytes].into_iter().for_each(|counter| counter.add(1));
     core.produce_errors.record(ErrorCode::NotEnoughReplicas.code());
     core.replication.peer(1);
+    core.groups.store(vec![groups::example("g", 0)]);
     let process = ProcessStats {
         cpu_seconds: Some(0.0),
         resident_bytes: Some(0),
@@ -530,6 +534,15 @@ fn label(key: &str, value: &str) -> String {
     format!("{{{key}=\"{value}\"}}")
 }
 
+/// The label value of the series that combines everything beyond the limit on series.
+const OTHER: &str = "(other)";
+
+/// Formats labels whose values clients choose.
+fn labels(pairs: &[(&str, &str)]) -> String {
+    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("{{{}}}", Vec::from_iter(pairs.iter().map(|(key, value)| format!("{key}=\"{}\"", escape(value)))).join(","))
+}
+
 fn class_name(class: Class) -> &'static str {
     match class {
         Class::RequestsSmall => "requests_small",
@@ -554,6 +567,7 @@ fn class_name(class: Class) -> &'static str {
         Class::ReadAhead => "read_ahead",
         Class::ZeroCopy => "zero_copy",
         Class::Remote => "remote",
+        Class::Lag => "lag",
         Class::RequestProcessing => "request_processing",
     }
 }

@@ -481,7 +481,8 @@ impl Broker {
     /// Returns the bytes in use per memory class, omitting empty classes and those used by logs.
     pub(crate) fn non_log_memory(&self) -> Vec<(Memory, i64)> {
         let cores = self.stats();
-        let is_other = |class: &Memory| !matches!(class, Memory::TailCache | Memory::Undrained | Memory::Partitions);
+        let is_other =
+            |class: &Memory| !matches!(class, Memory::TailCache | Memory::Undrained | Memory::Partitions | Memory::Lag);
         let others = Memory::ALL.into_iter().filter(is_other);
         let held = others.map(|class| (class, cores.iter().map(|core| core.memory[class as usize].get()).sum()));
         held.filter(|(_, bytes)| *bytes > 0).collect()

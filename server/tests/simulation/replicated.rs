@@ -10,6 +10,7 @@ mod catch_up;
 pub(crate) mod compacted;
 mod corruption;
 mod known;
+mod lag;
 mod load;
 mod nemesis;
 mod rolling;

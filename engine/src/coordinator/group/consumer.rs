@@ -239,6 +239,11 @@ impl ConsumerGroup {
         self.change(cx, Change::Current(id.to_owned(), next));
     }
 
+    /// Returns the group epoch.
+    pub(crate) fn epoch(&self) -> i32 {
+        self.epoch
+    }
+
     /// Returns true if the group has no members.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()

@@ -14,6 +14,7 @@ pub mod consumer;
 pub(crate) mod interval;
 mod memory;
 mod offset_requests;
+pub(crate) mod positions;
 mod read_only;
 mod records;
 pub mod share;

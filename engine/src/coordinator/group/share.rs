@@ -96,6 +96,11 @@ impl ShareGroup {
         self.apply(change);
     }
 
+    /// Returns the group epoch.
+    pub(crate) fn epoch(&self) -> i32 {
+        self.epoch
+    }
+
     /// Returns true if the group has no members.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()

@@ -39,6 +39,7 @@ use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::{CompletedTransaction, ProducerStates};
+use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
@@ -97,6 +98,8 @@ pub struct Log {
     /// Aborted transactions whose marker has not been written to a segment yet, in marker order.
     pub(super) aborted: VecDeque<AbortedTransaction>,
     epochs: LeaderEpochs,
+    /// When the records were appended. After a truncation, it covers offsets beyond the log end until the next append.
+    pub(super) append_times: AppendTimeIndex,
     corrupt_ranges: Vec<(i64, i64)>,
     suspended: bool,
     /// True if the log's segment files cannot be written, so new appends are rejected. See [`Log::is_broken`].
@@ -193,7 +196,13 @@ impl Log {
         if planted!(ForgetProducerState) {
             producers = ProducerStates::default();
         }
+        let mut append_times = record.append_times;
+        if append_times.is_empty() {
+            // Without an index, any stored record may be a marker.
+            append_times.markers_end = end;
+        }
         Log {
+            append_times: AppendTimeIndex::new(append_times),
             id: record.id,
             name: format!("{topic}-{}", record.id.partition).into(),
             dir: dir.into(),
@@ -336,6 +345,9 @@ impl Log {
 
     /// Updates producer and transaction state for a batch appended at `base_offset`.
     fn update_producer_state(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+        if batch.attributes().is_control() {
+            self.append_times.record_marker(base_offset);
+        }
         if let Some(ended) = self.producers.apply(batch, base_offset) {
             self.ending.push_back(ended);
             self.aborted.extend(ended.aborted);
@@ -729,6 +741,7 @@ impl Log {
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
         assert!(end_offset > base_offset, "a batch must span at least one offset");
         self.epochs.assign(leader_epoch, base_offset);
+        self.append_times.truncate(base_offset);
         self.update_producer_state(batch, base_offset);
         let complete = |bytes: &mut [u8]| {
             set_base_offset(bytes, base_offset);
@@ -784,6 +797,7 @@ impl Log {
         // A follower may evict before its metadata shows the upload.
         let kept_from = if self.is_tiered() { self.remote().start } else { i64::MAX };
         self.epochs.truncate_from_start(kept_from.min(self.log_start_offset));
+        self.append_times.forget_before(kept_from.min(self.log_start_offset));
         // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
         self.corrupt_ranges.retain(|range| range.1 > start || range.1 > drained);
@@ -822,7 +836,7 @@ impl Log {
     /// Each segment and in-memory batch ages from the time at which the broker received it. `change` maps each such
     /// time, in seconds, to its new value.
     pub(in crate::log) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
-        self.dirty |= self.segments.map_receive_times(&change);
+        self.dirty |= self.segments.map_receive_times(&change) | self.append_times.map_times(&change);
         self.tail.map_receive_times(change);
     }
 
@@ -1050,6 +1064,8 @@ impl Log {
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
             self.forward_copies = 0;
+            let (first_s, last_s) = (entry.received_s, entry.received_s);
+            self.append_times.record(TimeSpan { offset: entry.base_offset, first_s, last_s }, entry.end_offset);
             self.tail.push(chunk);
             self.durable_end_offset = entry.end_offset;
             self.check_ends();
@@ -1234,6 +1250,7 @@ impl Log {
         (self.log_start_offset, self.pending_start_offset, self.drained_end_offset) = (start, start, start);
         (self.tail, self.corrupt_ranges, self.bounds) = Default::default();
         self.epochs = epochs;
+        self.append_times.truncate(0);
         self.producers.reset_to(producers);
         self.suspended = false;
         self.rebuild_state_to(start);
@@ -1360,7 +1377,9 @@ impl Log {
             },
             bounds: self.bounds,
             truncations: self.truncations.0,
+            append_times: self.append_times.times().clone(),
         };
+        record.append_times.truncate(self.log_end_offset);
         if planted!(TombstoneRemovalNotDurable) {
             record.bounds.tombstones_removed = 0;
         }

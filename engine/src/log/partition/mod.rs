@@ -17,6 +17,7 @@ pub(crate) mod config;
 pub(crate) mod direct;
 pub mod directory;
 pub(crate) mod drain;
+mod lag;
 mod log;
 pub(crate) mod open_files;
 pub(crate) mod reader;

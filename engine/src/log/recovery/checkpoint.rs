@@ -36,10 +36,13 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// - 5: receive time of each segment's newest batch; compaction state of segments and logs.
 /// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
 /// - 7: a replica's high watermark.
-const VERSION: u16 = 7;
-/// The checkpoint format version that a single-node broker writes. The next version only adds the high watermarks of
-/// replicas, so any checkpoint without them uses this older one.
-const SINGLE_NODE_VERSION: u16 = 6;
+/// - 8: the index of append times.
+const VERSION: u16 = 8;
+/// The format version of a frame that has high watermarks, but no append times.
+const WATERMARK_VERSION: u16 = 7;
+/// The format version of a frame that has neither. A frame gets the oldest version that can hold it, so that an older
+/// build can read it.
+const BASE_VERSION: u16 = 6;
 /// The oldest checkpoint format version that this build can read.
 const OLDEST_VERSION: u16 = 3;
 /// Flag in a checkpoint's header: the journal ends at this checkpoint, because the broker shut down cleanly. Stores
@@ -254,9 +257,10 @@ impl Checkpoint {
         let count_at = body.len();
         body.put_u32_le(0);
         let (mut count, yield_budget) = (0u32, YieldBudget::new(&self.io));
-        let mut version = SINGLE_NODE_VERSION;
+        let mut version = BASE_VERSION;
         for log in logs {
-            version = if log.has_watermark() { VERSION } else { version };
+            version = version.max(if log.has_watermark() { WATERMARK_VERSION } else { BASE_VERSION });
+            version = if log.append_times.is_empty() { version } else { VERSION };
             let before = body.len();
             log.encode(body);
             count += 1;

@@ -2,6 +2,7 @@
 
 use bytes::{Buf, BufMut};
 
+use super::append_times::AppendTimes;
 use super::compaction_bounds::Bounds;
 use super::leader_epochs::LeaderEpochs;
 use crate::limits::is_plausible_count;
@@ -14,6 +15,7 @@ use crate::protocol::Uuid;
 /// could not verify where it ends.
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
+const HAS_APPEND_TIMES: u8 = 4;
 
 /// A replica's high watermark as saved in a checkpoint. The actual high watermark may have advanced since.
 ///
@@ -74,6 +76,9 @@ pub(crate) struct LogCheckpoint {
     pub truncations: u32,
     /// The replica's high watermark when the checkpoint was taken. All offsets below it are committed.
     pub committed: StoredWatermark,
+    /// When the records were appended. It may cover records that are only in the journal. Checkpoint formats before
+    /// version 8 can store only an empty index.
+    pub append_times: AppendTimes,
 }
 
 impl LogCheckpoint {
@@ -92,6 +97,7 @@ impl LogCheckpoint {
             bounds: Bounds::default(),
             truncations: 0,
             committed: StoredWatermark::NONE,
+            append_times: AppendTimes::default(),
         }
     }
 
@@ -107,7 +113,8 @@ impl LogCheckpoint {
         out.put_u64_le(self.owner_epoch);
         out.put_i64_le(self.log_start_offset);
         out.put_i64_le(self.drained_end_offset);
-        out.put_u8((IS_SUSPENDED * u8::from(self.suspended)) | (HAS_COMMITTED * u8::from(self.has_watermark())));
+        let flags = (IS_SUSPENDED * u8::from(self.suspended)) | (HAS_COMMITTED * u8::from(self.has_watermark()));
+        out.put_u8(flags | (HAS_APPEND_TIMES * u8::from(!self.append_times.is_empty())));
         out.put_u32_le(self.segments.len() as u32);
         self.segments.iter().for_each(|segment| segment.encode(out));
         self.producers.encode(out);
@@ -122,6 +129,9 @@ impl LogCheckpoint {
         if self.has_watermark() {
             out.put_i64_le(self.committed.high_watermark);
             out.put_i32_le(self.committed.unclean_epoch);
+        }
+        if !self.append_times.is_empty() {
+            self.append_times.encode(out);
         }
     }
 
@@ -150,6 +160,10 @@ impl LogCheckpoint {
                 unclean_epoch: bytes.try_get_i32_le().ok()?,
             },
         };
+        let append_times = match flags & HAS_APPEND_TIMES {
+            0 => AppendTimes::default(),
+            _ => AppendTimes::decode(bytes)?,
+        };
         if !is_plausible_count(log_start_offset)
             || !is_plausible_count(drained_end_offset)
             || !is_plausible_count(owner_epoch)
@@ -169,6 +183,7 @@ impl LogCheckpoint {
             bounds,
             truncations,
             committed,
+            append_times,
         })
     }
 

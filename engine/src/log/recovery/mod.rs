@@ -44,6 +44,7 @@ use log_checkpoint::LogCheckpoint;
 use journal_file::{JournalFile, WindowedReader};
 use walk::{AcceptedGroup, DIRECTORY_BYTES, DrainedEnds, LostEntry, WalkResult};
 
+pub(crate) mod append_times;
 pub(crate) mod checkpoint;
 pub(crate) mod compaction_bounds;
 mod journal_file;
@@ -615,6 +616,7 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
     let mut end = drained_end.min(segments_valid_end);
     let mut assigned_end = record.corrupt_ranges.last().map_or(0, |range| range.1.min(segments_valid_end));
     record.corrupt_ranges.retain(|range| range.1 <= end);
+    record.append_times.truncate(history.entries_valid_end(record.truncations));
     record.truncations = record.truncations.max(history.newest());
     let (mut steps, mut destroyed) = (Vec::new(), 0);
     steps.extend((end < drained_end).then_some(ReplayStep::Truncate(end)));

@@ -11,14 +11,17 @@ use super::links::LeaderLink;
 use super::log_reset::LogReset;
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::log::partition::replication;
+use crate::log::partition::{SharedLog, replication};
+use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
 use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;
+use crate::shard::context::ShardContext;
 use crate::shard::partition::Partition;
+use crate::shard::storage::housekeeping::Housekeeper;
 
 /// A follower's next action after trying to append the batches that its leader sent.
 enum NextStep {
@@ -135,14 +138,29 @@ impl Shard {
         };
         self.propagate_replica_state(partition);
         match (from, next) {
-            (Some(from), _) => self.append_from_leader(partition, from, append, chunks),
+            (Some(from), _) => {
+                let received_s = match append.age_ms {
+                    0 => 0,
+                    age_ms => self.context.steady_clock.date_back(&self.context.io, age_ms),
+                };
+                let next = self.append_from_leader(partition, (from, received_s), append, chunks);
+                adopt_append_times(&self.context, &self.housekeeper, &partition.log, append, received_s);
+                next
+            }
             (None, NextStep::Done) => self.follow_log_start(partition, append),
             (None, next) => next,
         }
     }
 
-    /// Appends the leader's batches starting at offset `from`, until all are written or space runs out.
-    fn append_from_leader(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> NextStep {
+    /// Appends the leader's batches starting at offset `from`, until all are written or space runs out. Their
+    /// retention begins at `received_s`, or now if that is 0.
+    fn append_from_leader(
+        &self,
+        partition: &Partition,
+        (from, received_s): (i64, u32),
+        append: &Append,
+        chunks: &[Bytes],
+    ) -> NextStep {
         let (mut log, assignment) = (partition.log.borrow_mut(), partition.data_dir());
         assert_eq!(from, log.log_end_offset(), "{}: a follower must append at its log end offset", partition.name);
         let all = chunks
@@ -150,10 +168,6 @@ impl Shard {
             .flat_map(|chunk| batches(chunk))
             .map(|batch| batch.expect("a leader must send complete batches"));
         let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
-        let received_s = match append.age_ms {
-            0 => 0,
-            age_ms => self.context.steady_clock.date_back(&self.context.io, age_ms),
-        };
         while log.log_end_offset() < append.to {
             let (end, filler) = (log.log_end_offset(), &mut Vec::new());
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
@@ -219,5 +233,28 @@ impl Shard {
         } else {
             NextStep::Done
         }
+    }
+}
+
+/// Gives the batches that `log` has just received from `append` the times at which the first leader appended them.
+fn adopt_append_times(
+    context: &ShardContext,
+    housekeeper: &Housekeeper,
+    log: &SharedLog,
+    append: &Append,
+    received_s: u32,
+) {
+    if append.append_ages.is_empty() {
+        return;
+    }
+    let date = |age_ms| context.steady_clock.date_back(&context.io, age_ms);
+    let span = |&(offset, max_age_ms, min_age_ms): &(i64, u64, u64)| {
+        let last_s = date(min_age_ms);
+        TimeSpan { offset, first_s: date(max_age_ms).min(last_s), last_s }
+    };
+    let spans: Vec<TimeSpan> = append.append_ages.iter().map(span).collect();
+    let received_s = if received_s == 0 { context.io.wall_clock_s() } else { received_s };
+    if log.borrow_mut().adopt_append_times(&spans, received_s) {
+        housekeeper.checkpoint_soon(log);
     }
 }

@@ -21,6 +21,7 @@ use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::reader::ReadOutcome;
+use crate::log::recovery::append_times::TimeSpan;
 use crate::metadata::features;
 use crate::record::batch::batches;
 use crate::replication::BrokerIncarnation;
@@ -180,13 +181,17 @@ impl Shard {
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
         // Unflushed batches are new, so the usual append needs no clock reading.
-        let age_ms = match !offsets.is_empty() && end <= log.durable_end_offset() {
-            true => log.min_age_ms(offsets.start..end, self.context.steady_clock.earliest_now_ms(&self.context.io)),
-            false => 0,
+        let (age_ms, append_ages) = match !offsets.is_empty() && end <= log.durable_end_offset() {
+            true => (
+                log.min_age_ms(offsets.start..end, self.context.steady_clock.earliest_now_ms(&self.context.io)),
+                append_ages(log.append_times_for_follower(offsets.start..end), self.context.io.wall_clock_ms()),
+            ),
+            false => (0, Vec::new()),
         };
         let mut append = Append {
             first_batch,
             age_ms,
+            append_ages,
             has_remote_records: log.has_remote_records(),
             ..replica.send(link.broker, offsets.start..end, view(&log))
         };
@@ -341,4 +346,14 @@ impl Shard {
             link.due.push(id);
         }
     }
+}
+
+/// Converts `spans` to [`Append::append_ages`]. Each age is that of the middle of a second, so that a follower with the
+/// same clock arrives at the same second.
+fn append_ages(spans: &[TimeSpan], now_ms: i64) -> Vec<(i64, u64, u64)> {
+    if spans.first().is_none_or(|span| i64::from(span.first_s) * 1000 >= now_ms) {
+        return Vec::new();
+    }
+    let age_ms = |second: u32| u64::try_from(now_ms - (i64::from(second) * 1000 - 500)).unwrap_or(0);
+    spans.iter().map(|span| (span.offset, age_ms(span.first_s), age_ms(span.last_s))).collect()
 }

@@ -303,7 +303,7 @@ impl Shard {
     }
 
     /// Sends a request to the shard of another broker that owns partition `id`.
-    pub(in crate::shard) fn send_to_broker(
+    pub(crate) fn send_to_broker(
         self: &Rc<Shard>,
         broker: i32,
         id: PartitionId,

@@ -1,7 +1,8 @@
 //! The wire format of inter-broker RPC requests and responses.
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
-//! The others repair corrupt data, give a new follower the state of a tiered log, and apply a follower's throttle.
+//! The others repair corrupt data, give a new follower the state of a tiered log, apply a follower's throttle, and
+//! measure consumer lag.
 
 use bytes::Bytes;
 
@@ -18,8 +19,8 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
 use crate::shard::message::{
-    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, RepairRange, Reply, Request,
-    SharePartitionIds,
+    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, RepairRange, Reply,
+    Request, SharePartitionIds,
 };
 
 /// The subset of shard requests that can be sent to another broker.
@@ -41,6 +42,7 @@ pub(super) enum RpcRequest {
     ListOffsets(Vec<ListOffset>),
     AcquireFollowerRate(u64),
     AcquireMoveRate(u64),
+    Lag(Vec<(PartitionId, i64)>),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -52,6 +54,7 @@ variants!(RpcRequest {
     #[since(V4)] 7 => ListOffsets(parts),
     #[since(V4)] 8 => AcquireFollowerRate(bytes),
     #[since(V5)] 9 => AcquireMoveRate(bytes),
+    #[since(V5)] 10 => Lag(offsets),
 });
 
 /// The response to an `RpcRequest`.
@@ -66,6 +69,7 @@ pub(super) enum RpcResponse {
     LogState(Option<Bytes>),
     ListOffsets(Vec<ListedOffset>),
     AcquireFollowerRate,
+    Lag(Vec<Result<PartitionLag, ErrorCode>>),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -77,6 +81,7 @@ variants!(RpcResponse {
     #[since(V3)] 7 => LogState(state),
     #[since(V4)] 8 => ListOffsets(offsets),
     #[since(V4)] 9 => AcquireFollowerRate,
+    #[since(V5)] 10 => Lag(lags),
 });
 
 impl RpcRequest {
@@ -100,6 +105,7 @@ impl RpcRequest {
             Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
             Request::LogState(request) => RpcRequest::LogState(request),
+            Request::Lag(offsets) => RpcRequest::Lag(offsets),
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
             Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
@@ -132,6 +138,7 @@ impl RpcRequest {
             RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
             RpcRequest::LogState(request) => Request::LogState(request),
+            RpcRequest::Lag(offsets) => Request::Lag(offsets),
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
             RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
@@ -152,6 +159,7 @@ impl RpcResponse {
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
             Reply::LogState(state) => RpcResponse::LogState(state),
+            Reply::Lag(lags) => RpcResponse::Lag(lags),
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
@@ -169,6 +177,7 @@ impl RpcResponse {
             RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
             RpcResponse::LogState(state) => Reply::LogState(state),
+            RpcResponse::Lag(lags) => Reply::Lag(lags),
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
@@ -179,6 +188,7 @@ impl RpcResponse {
 fields!(LogStateRequest { id, leader_epoch, offset });
 fields!(ListOffset { id, current_leader_epoch, timestamp, read_committed, allow_follower });
 fields!(ListedOffset { error, timestamp, offset, leader_epoch });
+fields!(PartitionLag { start, stable_end, end, age_ms, is_estimate, retention_ratio });
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });

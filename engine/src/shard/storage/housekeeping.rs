@@ -29,9 +29,12 @@ use crate::log::PartitionId;
 use crate::log::maintenance::prune;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::{SharedLog, drain};
+use crate::log::recovery::append_times::AppendTimes;
 use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::metadata::features;
 use crate::shard::context::{ShardContext, logs};
+use crate::version::Version;
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +47,8 @@ const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Maximum time spent deleting old segment files in one go. The same task also writes records from the journal to
 /// segments, so the journal fills up during this time.
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
+/// How long a change that the journal does not record, and that no response waits for, may wait for a checkpoint.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(2);
 
 /// Writes records from the journal to their segments, writes checkpoints, and releases the files that a checkpoint
 /// makes obsolete.
@@ -67,6 +72,8 @@ pub(crate) struct Housekeeper {
     last_started: Cell<u64>,
     last_durable: Cell<u64>,
     last_requested: Cell<u64>,
+    /// When a checkpoint is due because of [`Housekeeper::checkpoint_soon`].
+    due_at: Cell<Option<Instant>>,
     /// Sequence number of the journal file at which crash recovery would start, according to the last checkpoint.
     /// Earlier files are no longer needed and may have been overwritten.
     replay_from: Cell<u64>,
@@ -105,6 +112,7 @@ impl Housekeeper {
             last_started: Cell::default(),
             last_durable: Cell::default(),
             last_requested: Cell::default(),
+            due_at: Cell::default(),
             replay_from: Cell::default(),
             max_replay_bytes,
             outdated: RefCell::default(),
@@ -176,7 +184,8 @@ impl Housekeeper {
             let is_requested = self.last_durable.get() < self.last_requested.get();
             let frees_space =
                 can_delete || is_short_of_space && self.store.tails.undrained_total().uncheckpointed() > 0;
-            if (is_journal_filling && has_space || frees_space || is_requested)
+            let is_due = self.due_at.get().is_some_and(|due_at| due_at <= began);
+            if ((is_journal_filling || is_due) && has_space || frees_space || is_requested)
                 && self.try_checkpoint(frees_space).await
             {
                 // Give deletion as much time as the drains took, so that it keeps up with file creation.
@@ -229,6 +238,13 @@ impl Housekeeper {
             Err(error) => self.health.handle_io_error("writing a recovery checkpoint to disk", Err(error)).await,
         }
         is_made
+    }
+
+    /// Has the log's current state saved by a checkpoint within a few seconds.
+    pub(in crate::shard) fn checkpoint_soon(&self, log: &SharedLog) {
+        log.borrow_mut().mark_changed();
+        self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
+        self.due_at.set(self.due_at.get().or_else(|| Some(self.context.io.now() + CHECKPOINT_DELAY)));
     }
 
     /// Requests a checkpoint and waits until one that includes the log's current state is durable. The log's obsolete
@@ -595,6 +611,7 @@ impl Housekeeper {
         // would report an expected but missing file as data loss.
         let is_end = replay_from > self.context.journal.current_file_sequence();
         let all = checkpoint.needs_snapshot();
+        self.due_at.set(None);
         self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
         let (removed, drained) = (self.removal.uncheckpointed(), self.store.tails.undrained_total().uncheckpointed());
@@ -619,6 +636,9 @@ impl Housekeeper {
         // one does not prove durability.
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
+        }
+        if features::version(&self.context.image()) < Version::V5 {
+            records.iter_mut().for_each(|record| record.append_times = AppendTimes::default());
         }
         let start = ReplayStart {
             journal: self.context.journal.id(),

@@ -1,0 +1,80 @@
+//! What a log knows about a consumer's lag without I/O: the age of a record, and how near it is to deletion.
+
+use std::ops::Range;
+
+use super::Log;
+use crate::log::recovery::append_times::TimeSpan;
+use crate::memory::Loan;
+
+/// The time since a record was appended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RecordAge {
+    pub ms: u64,
+    /// True if the error may exceed both two seconds and 5 %.
+    pub is_estimate: bool,
+}
+
+impl Log {
+    /// Charges the index of append times to `memory`.
+    pub(crate) fn count_append_times_in(&mut self, memory: Loan) {
+        self.append_times.count_in(memory);
+    }
+
+    /// Returns the age at `now_ms` of the durable record at `offset`. A record that is older than the index of append
+    /// times gets a lower bound: the age of the next record with a known time.
+    pub(crate) fn record_age(&self, offset: i64, now_ms: i64) -> RecordAge {
+        let times = self.append_times.times();
+        if let Some(span) = times.find(offset) {
+            return RecordAge { ms: span.age_ms(now_ms), is_estimate: !span.is_accurate(now_ms) };
+        }
+        let segments = &self.segments()[self.segments().partition_point(|segment| segment.end_offset <= offset)..];
+        let of_segment = segments.iter().map(|segment| segment.received_s).find(|received_s| *received_s > 0);
+        let of_index = times.within(offset..i64::MAX).first().map(|span| span.first_s);
+        let later_ms = of_segment.into_iter().chain(of_index).min().map_or(now_ms, |second| i64::from(second) * 1000);
+        RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
+    }
+
+    /// Returns the offset from which every offset holds a record, and not a marker, a gap or an aborted record.
+    pub(crate) fn plain_records_start(&self) -> i64 {
+        self.markers_end().max(self.bounds.holes)
+    }
+
+    /// Returns an offset that is above all transaction markers.
+    pub(crate) fn markers_end(&self) -> i64 {
+        self.append_times.times().markers_end
+    }
+
+    /// Returns how near the record at `offset`, which is `age_ms` old, is to deletion by `retention.ms` or
+    /// `retention.bytes`. At 1, the record is past a limit. The size limit of a tiered topic is ignored.
+    pub(crate) fn retention_ratio(&self, offset: i64, age_ms: u64) -> f64 {
+        let retention = self.config.retention;
+        let ratio = |used: u64, limit: i64| if limit < 0 { 0.0 } else { used as f64 / limit.max(1) as f64 };
+        let by_time = ratio(age_ms, retention.ms);
+        if retention.bytes < 0 || self.is_tiered() || offset >= self.drained_end_offset {
+            return by_time;
+        }
+        // A segment is deleted when the later ones reach the limit.
+        let later = self.segments().iter().rev().take_while(|segment| segment.base_offset > offset);
+        let later_bytes = later.map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64;
+        by_time.max(ratio(later_bytes, retention.bytes))
+    }
+
+    /// Returns the append times that a follower needs with `offsets`. A follower that starts at the first local record
+    /// also gets the times of the remote tier.
+    pub(crate) fn append_times_for_follower(&self, offsets: Range<i64>) -> &[TimeSpan] {
+        let start = if offsets.start <= self.log_start_offset() { 0 } else { offsets.start };
+        self.append_times.times().within(start..offsets.end)
+    }
+
+    /// Takes over the leader's append times for the batches that have just been appended with the receive time
+    /// `received_s`. Returns true if the journal's entries would date them wrongly, so that a checkpoint is needed.
+    pub(crate) fn adopt_append_times(&mut self, spans: &[TimeSpan], received_s: u32) -> bool {
+        self.append_times.adopt(spans, self.log_end_offset());
+        spans.first().is_some_and(|span| span.first_s.saturating_add(1) < received_s)
+    }
+
+    /// Makes the next checkpoint include this log. The caller must add the log to the list of dirty logs.
+    pub(crate) fn mark_changed(&mut self) {
+        self.dirty = true;
+    }
+}

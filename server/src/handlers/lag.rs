@@ -1,0 +1,82 @@
+//! The handler of CorelogLag, which reports the age of the first unconsumed records and the trend of a group's lag.
+
+use std::rc::Rc;
+
+use engine::node::group_lag::{LagRequest, LagResponse, MAX_BODY_BYTES, MAX_OFFSETS};
+use engine::protocol::messages::corelog_lag::{CorelogLagRequest, CorelogLagResponse};
+use engine::protocol::{ApiError, ErrorCode};
+use engine::shard::message::Request;
+use engine::stats::groups::LagChange;
+
+use super::error_fields;
+use super::route::{self, FanOut, results};
+use crate::broker::Broker;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource};
+
+/// Handles CorelogLag. An offset needs Describe on its topic, and a trend needs Describe on the group and the topic.
+///
+/// # Errors
+/// If the request is malformed, or the node is shutting down.
+pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CorelogLagRequest<'_> = context.decode()?;
+    let result = match parse(&request.body) {
+        Ok(request) => Ok(measure(broker, context, &request).await?),
+        Err(error) => Err(error),
+    };
+    let (error_code, error_message) = error_fields(&result);
+    let body = result.as_ref().map(|it| serde_json::to_vec(it).expect("the response is serializable as JSON"));
+    context.respond(&CorelogLagResponse { error_code, error_message, body: body.unwrap_or_default().into() })
+}
+
+fn parse(body: &[u8]) -> Result<LagRequest, ApiError> {
+    let too_large = || {
+        let message = format!("A request may have at most {MAX_OFFSETS} offsets and {MAX_BODY_BYTES} bytes.");
+        ApiError::new(ErrorCode::InvalidRequest, message)
+    };
+    if body.len() > MAX_BODY_BYTES {
+        return Err(too_large());
+    }
+    let request: LagRequest = serde_json::from_slice(body).map_err(|_| {
+        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
+    })?;
+    let offsets: usize = request.offsets.iter().map(|(_, offsets)| offsets.len().max(1)).sum();
+    if offsets > MAX_OFFSETS { Err(too_large()) } else { Ok(request) }
+}
+
+async fn measure(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &LagRequest,
+) -> Result<LagResponse, ConnectionError> {
+    let (image, mut fan_out, mut offsets) = (broker.image(), FanOut::new(broker), Vec::new());
+    for (topic, parts) in &request.offsets {
+        let allowed = authorize(broker, context, Operation::Describe, Resource::Topic(topic));
+        for (partition, offset) in parts {
+            let found = allowed.and_then(|()| route::find(broker, &image, topic, *partition));
+            if let Ok(id) = found {
+                fan_out.add(id, offsets.len(), (id, *offset));
+            }
+            offsets.push(Err(found.err().unwrap_or(ErrorCode::UnknownServerError).code()));
+        }
+    }
+    for (position, lag) in fan_out.send(Request::Lag, results!(Lag)).await? {
+        offsets[position] = lag.map_err(ErrorCode::code);
+    }
+    let changes = request.group.as_deref().map(|group| changes(broker, context, group)).unwrap_or_default();
+    Ok(LagResponse { offsets, changes })
+}
+
+fn changes(broker: &Broker, context: &RequestContext, group: &str) -> Vec<LagChange> {
+    if authorize(broker, context, Operation::Describe, Resource::Group(group)).is_err() {
+        return Vec::new();
+    }
+    let cores = broker.config.shared.stats.lock().expect("the stats lock is not poisoned");
+    let samples: Vec<_> = cores.values().map(|core| core.groups.load()).collect();
+    drop(cores);
+    let found = samples.iter().find_map(|all| Some(&all[all.binary_search_by(|it| (*it.id).cmp(group)).ok()?]));
+    let topics = found.into_iter().flat_map(|sample| &sample.topics);
+    let visible = topics.filter(|lag| allows(broker, context, Operation::Describe, Resource::Topic(&lag.topic)));
+    visible.filter_map(|lag| lag.change).take(MAX_OFFSETS).collect()
+}

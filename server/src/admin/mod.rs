@@ -14,6 +14,7 @@ pub(crate) mod credentials;
 pub(crate) mod elections;
 mod error;
 pub(crate) mod features;
+pub(crate) mod groups;
 pub(crate) mod log_dirs;
 pub(crate) mod metadata;
 pub(crate) mod offsets;

@@ -5,7 +5,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use engine::protocol::messages::list_groups::ListGroupsRequest;
 use engine::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, CoordinatorType, Target};
@@ -79,16 +78,6 @@ impl AdminClient {
             })?;
         }
         Ok(found)
-    }
-
-    /// Returns the ids of the groups of all brokers that respond.
-    pub(crate) fn group_ids(&self) -> AdminResult<Vec<String>> {
-        let lists = in_parallel(self.cluster()?.live_brokers(), |broker| {
-            self.read(Target::Broker(*broker), &ListGroupsRequest::default(), 0..=5, |response| {
-                Ok(response.groups.iter().map(|group| group.group_id.to_string()).collect::<Vec<_>>())
-            })
-        });
-        Ok(lists.into_values().flatten().flatten().collect())
     }
 
     /// Returns the id of the leader of each partition.

@@ -91,7 +91,7 @@ fn with_names(command: Command) -> Command {
                 Some(name) if name.starts_with("TOPIC") => {
                     || query(|admin| Ok(admin.topics()?.into_iter().map(|topic| topic.name).collect()))
                 }
-                Some("GROUP") => || query(AdminClient::group_ids),
+                Some("GROUP") => || query(AdminClient::group_names),
                 Some("CONTEXT") => || Some(Contexts::read().ok()?.contexts.into_keys().collect()),
                 _ => return arg,
             };

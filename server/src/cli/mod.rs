@@ -12,6 +12,7 @@ mod contexts;
 pub mod elect;
 pub mod features;
 pub mod generate;
+pub mod group;
 pub mod host;
 pub mod log;
 pub mod node;
@@ -102,6 +103,8 @@ pub enum Command {
     Log(LogCommand),
     /// Manage topics, and produce and consume records
     Topic(Family<topic::TopicCommand>),
+    /// Show the lag of consumer groups, and change their offsets
+    Group(Family<group::GroupCommand>),
     /// Create and change topics to match a file. Shows the differences first, and never deletes a topic
     Apply(apply::ApplyArgs),
     /// Manage access control lists (ACLs)
@@ -169,6 +172,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Quota(family) => quota::run(family),
         Command::Context(family) => context::run(family),
         Command::Cluster(command) => cluster::cluster(command),
+        Command::Group(family) => group::run(family),
         Command::Node(family) => node::run(family),
         Command::Txn(family) => txn::run(family),
         Command::Remote(command) => remote::run(command),

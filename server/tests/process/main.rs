@@ -17,6 +17,7 @@ mod configuration;
 mod disk_faults;
 mod few_descriptors;
 mod first_checkpoint;
+mod groups;
 mod host;
 mod kafka_configs;
 mod large_batches;

@@ -3,6 +3,7 @@
 //! The client plans with the same balancer as a Corelog controller, and submits all reassignments at once.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use engine::controller::balancer::{self, Broker, BrokerState, Cluster, Disk, Goal, Options, Partition};
 use engine::controller::operations::api::{NodeChange, PartitionMove, Plan};
@@ -12,10 +13,14 @@ use engine::protocol::messages::alter_partition_reassignments::{
 };
 
 use super::client::{AdminClient, Target};
+use super::clock::Backoff;
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 use super::log_dirs::LogDir;
 use super::metadata::{Reassignment, TopicPartition};
 use super::routing::MAX_BATCH;
+
+/// The longest expected delay of a broker's metadata.
+const METADATA_DELAY: Duration = Duration::from_secs(10);
 
 impl AdminClient {
     /// Plans the reassignments that give each partition of `topic` this many replicas. The plan lists all its moves.
@@ -93,6 +98,18 @@ impl AdminClient {
     /// Starts the reassignments of a plan from [`AdminClient::plan_reassignments`].
     pub(crate) fn start_reassignments(&self, moves: &[PartitionMove]) -> AdminResult<()> {
         self.alter_reassignments(&Vec::from_iter(moves.iter().map(|it| (&*it.topic, it.partition, Some(&it.to[..])))))
+    }
+
+    /// Returns whether every partition of `topic` has this many replicas. Waits briefly for that, because a broker
+    /// learns of the end of a reassignment after the controller does.
+    pub(crate) fn await_replication_factor(&self, topic: &str, replicas: usize) -> AdminResult<bool> {
+        let mut backoff = Backoff::new(self.timeout().min(METADATA_DELAY));
+        loop {
+            let is_reached = self.topic(topic)?.partitions.iter().all(|it| it.replicas.len() == replicas);
+            if is_reached || !backoff.wait() {
+                return Ok(is_reached);
+            }
+        }
     }
 
     /// Reverts reassignments. Those that have finished meanwhile stay as they are.

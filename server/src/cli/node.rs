@@ -7,6 +7,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::operations::{self, MoveArgs};
 use super::outcome::{Outcome, SUCCESS};
+use super::output::DRY_RUN;
 
 /// The subcommands of `corelog node`.
 #[derive(Debug, Subcommand)]
@@ -77,7 +78,7 @@ fn undrain(client: &ClientArgs, id: i32, dry_run: bool) -> Outcome {
     };
     client.print(&json!({ "node": id, "changed": is_changed, "dry_run": dry_run }), |_| match () {
         () if !is_changed => format!("Node {id} is not drained."),
-        () if dry_run => format!("Node {id} would be undrained. Nothing was changed."),
+        () if dry_run => format!("Node {id} would be undrained.\n{DRY_RUN}"),
         () if was_removed => format!("The id {id} can be used again. Start the node with empty data directories."),
         () => format!("Node {id} is undrained. Its leaderships return as soon as its replicas are in sync."),
     });

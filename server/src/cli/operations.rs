@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};
-use super::output::{count, duration, escape, list, note, number, size, table, timestamp};
+use super::output::{DRY_RUN, count, duration, escape, list, note, number, size, table, timestamp};
 use super::values;
 use crate::admin::clock::{now, sleep};
 use crate::admin::metadata::Reassignment;
@@ -58,31 +58,23 @@ pub struct MovesArgs {
 
 /// The result of a command that starts an operation.
 #[derive(Serialize)]
-pub(super) struct Report {
+struct Report {
     dry_run: bool,
     plan: Plan,
     /// `None` if nothing was started, or if the cluster has only reassignments.
     operation: Option<OperationStatus>,
     #[serde(skip)]
-    pub(super) summary: String,
-}
-
-impl Report {
-    /// Fails if the operation has ended without reaching its goal.
-    pub(super) fn outcome(&self) -> Outcome {
-        self.operation.as_ref().map_or(SUCCESS, outcome)
-    }
+    summary: String,
 }
 
 /// Shows the plan for `goal`, asks for confirmation, runs the operation and prints its result.
 pub(super) fn run(client: &ClientArgs, goal: &Goal, args: MoveArgs, confirm: ConfirmArgs) -> Outcome {
     let report = perform(client, &client.connect()?, goal, args, confirm)?;
     client.print(&report, |report| report.summary.clone());
-    report.outcome()
+    report.operation.as_ref().map_or(SUCCESS, outcome)
 }
 
-/// Like [`run`], but leaves it to the caller to print the result.
-pub(super) fn perform(
+fn perform(
     client: &ClientArgs,
     admin: &AdminClient,
     goal: &Goal,
@@ -116,7 +108,7 @@ pub(super) fn perform(
     if !(ConfirmArgs { yes: confirm.yes || plan.running.is_some(), ..confirm })
         .confirm(&format!("Start the {goal}?"))?
     {
-        report.summary = "Nothing was changed.".to_owned();
+        report.summary = DRY_RUN.to_owned();
     } else if is_managed {
         let mut operation = admin.start_operation(goal, args.throttle)?.operation;
         if !args.detach {
@@ -127,8 +119,9 @@ pub(super) fn perform(
         admin.start_reassignments(&plan.moves)?;
         report.summary = format!("The {goal} has started. Follow it with `corelog cluster moves --wait`.");
         if !args.detach {
-            follow_reassignments(admin, Some(&plan.moves[0].topic))?;
-            if admin.plan_reassignments(&plan.moves[0].topic, plan.moves[0].to.len() as u16)?.move_count > 0 {
+            let PartitionMove { topic, to, .. } = &plan.moves[0];
+            follow_reassignments(admin, Some(topic))?;
+            if !admin.await_replication_factor(topic, to.len())? {
                 return Err(format!("The {goal} was cancelled or replaced. Run the command again to finish it").into());
             }
             report.summary = format!("The {goal} is done.");
@@ -245,6 +238,8 @@ fn outcome(it: &OperationStatus) -> Outcome {
 /// Shows progress on stderr: as a bar in a terminal, and otherwise as occasional lines.
 struct Progress {
     bar: ProgressBar,
+    /// Until this time nothing is shown, so that a quick operation prints only its result.
+    quiet_until: Option<Instant>,
     delay: Duration,
     last_line: Option<(Instant, String)>,
     last_reason: Option<String>,
@@ -254,14 +249,30 @@ impl Progress {
     const STEPS: u64 = 1000;
 
     fn new() -> Progress {
-        note(DETACH_HINT);
         let style = ProgressStyle::with_template("[{bar:20}] {wide_msg}").expect("the template is valid");
         let bar = ProgressBar::new(Progress::STEPS).with_style(style.progress_chars("=> "));
-        Progress { bar, delay: FIRST_POLL_DELAY, last_line: None, last_reason: None }
+        Progress {
+            bar,
+            quiet_until: Some(now() + MAX_POLL_DELAY),
+            delay: FIRST_POLL_DELAY,
+            last_line: None,
+            last_reason: None,
+        }
     }
 
     /// Shows the progress, and a `reason` for waiting if it is new. Then sleeps until the next poll.
-    fn show_and_wait(&mut self, (done, total): (u64, u64), text: &str, reason: Option<&String>) {
+    fn show_and_wait(&mut self, amounts: (u64, u64), text: &str, reason: Option<&String>) {
+        if self.quiet_until.take_if(|time| now() >= *time).is_some() {
+            note(DETACH_HINT);
+        }
+        if self.quiet_until.is_none() {
+            self.show(amounts, text, reason);
+        }
+        sleep(self.delay);
+        self.delay = (self.delay * 3 / 2).min(MAX_POLL_DELAY);
+    }
+
+    fn show(&mut self, (done, total): (u64, u64), text: &str, reason: Option<&String>) {
         let position = (u128::from(done.min(total)) * u128::from(Progress::STEPS) / u128::from(total.max(1))) as u64;
         let line = escape(&format!("{}%  {text}", position * 100 / Progress::STEPS));
         if let Some(reason) = reason.filter(|reason| self.last_reason.as_ref() != Some(reason)) {
@@ -275,8 +286,6 @@ impl Progress {
             note(&line);
             self.last_line = Some((now(), line));
         }
-        sleep(self.delay);
-        self.delay = (self.delay * 3 / 2).min(MAX_POLL_DELAY);
     }
 }
 
@@ -367,9 +376,8 @@ impl Moves {
             let rows = self.reassignments.iter().take(MAX_LISTED).map(row);
             let rows = table(["PARTITION", "REPLICAS", "ADDING", "REMOVING"], rows);
             parts.push(format!("Reassignments:\n{rows}{}", omitted(self.reassignments.len() as u64)));
-        } else if self.running().is_empty() {
-            parts.push("No operation is running.".to_owned());
         }
+        parts.extend(parts.is_empty().then(|| "There are no operations or reassignments.".to_owned()));
         parts.join("\n\n")
     }
 }

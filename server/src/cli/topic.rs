@@ -1,9 +1,11 @@
 //! The `corelog topic` subcommands.
 
 use clap::{Args, Subcommand};
+use engine::controller::operations::api::Goal;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::operations::{self, MoveArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{self, DRY_RUN, count, list, note, number, or_dash, size, table};
 use super::records::{self, ConsumeArgs, ProduceArgs};
@@ -32,7 +34,7 @@ pub enum TopicCommand {
         #[arg(long)]
         all_configs: bool,
     },
-    /// Change a topic. Asks first if the change can delete records
+    /// Change a topic. Asks first if the change can delete records or moves replicas
     Alter(AlterArgs),
     /// Delete topics with all their records
     Delete {
@@ -84,6 +86,12 @@ pub struct AlterArgs {
     /// Remove a topic config, so that the cluster's default applies. Can be repeated
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
+    /// Change the replication factor. Shows the plan, asks, and follows the copying; see corelog cluster moves
+    #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(conflicts_with_all = ["partitions", "configs", "unset"])]
+    replicas: Option<u16>,
+    #[command(flatten)]
+    moves: MoveArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -215,7 +223,13 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
 }
 
 fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
-    let AlterArgs { topic, partitions, configs, unset, confirm } = args;
+    let AlterArgs { topic, partitions, configs, unset, replicas, moves, confirm } = args;
+    if let Some(replicas) = replicas {
+        return operations::run(client, &Goal::SetReplicas { topics: vec![topic], replicas }, moves, confirm);
+    }
+    if moves.throttle.is_some() || moves.detach {
+        return Err(Failure::usage("--throttle and --detach apply only to --replicas"));
+    }
     if let Some((key, _)) = configs.iter().find(|(key, _)| unset.contains(key)) {
         return Err(Failure::usage(format!("Pass {key} to either --config or --unset")));
     }

@@ -27,6 +27,7 @@ mod log_command;
 mod metrics;
 mod operations;
 mod sasl;
+mod scaling;
 mod security;
 mod staging;
 mod startup_errors;

@@ -31,6 +31,6 @@ export OLD=${OLD:-} BROKER=${BROKER:-$TARGET/release/corelog} CLUSTER_PORT=${CLU
 export CLUSTER_FLAGS=${CLUSTER_FLAGS:---memory 512MiB --journal 64MiB}
 trap '"$ROOT/scripts/cluster.sh" wipe' EXIT
 for procedure in "$@"; do
-  "$PYTHON" "$ROOT/scripts/chaos/rolling.py" "$procedure"
+  "$PYTHON" -B "$ROOT/scripts/chaos/rolling.py" "$procedure"
   "$ROOT/scripts/cluster.sh" wipe
 done

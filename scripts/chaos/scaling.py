@@ -1,0 +1,246 @@
+"""Runs the procedures of server/docs/scaling.md under load. scaling.sh describes them and sets the environment."""
+
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+from checked_load import TOPIC, Load, require
+from confluent_kafka import Producer
+
+BROKER, FIRST_PORT = os.environ["BROKER"], int(os.environ.get("CLUSTER_PORT", 28000))
+TIMEOUT = 120
+# A second topic holds most of the bytes, in partitions of 0.5 to 4 MiB.
+ARCHIVE, ARCHIVE_PARTITIONS = "archive", 24
+STARTED = time.monotonic()
+
+
+def address(node, offset=0):
+    """Returns a node's address for clients (offset 0), other nodes (1) or metrics (2)."""
+    return f"127.0.0.1:{FIRST_PORT + 10 * node + offset}"
+
+
+def step(text):
+    print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
+
+
+def wait_for(description, condition):
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := condition()):
+        require(time.monotonic() < deadline, f"timed out waiting for {description}")
+        time.sleep(0.2)
+    return result
+
+
+class Cluster:
+    def __init__(self, directory):
+        self.directory, self.nodes = directory, {}
+
+    def start(self, node, controllers):
+        command = [BROKER, "--node-id", str(node), "--data-dir", self.directory / str(node)]
+        command += ["--listen", address(node), "--metrics", address(node, 2)]
+        cpus = sorted(os.sched_getaffinity(0))
+        command += ["--cores", str(cpus[node % len(cpus)]), "--memory", "256MiB", "--journal", "32MiB"]
+        if controllers:
+            command += ["--controllers", ",".join(f"{it}@{address(it, 1)}" for it in controllers)]
+            command += ["--cluster-listen", address(node, 1)]
+        with open(self.directory / f"{node}.log", "a") as log:
+            self.nodes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        wait_for(f"node {node} to be ready", lambda: self.probe(node, "/ready"))
+
+    def probe(self, node, path):
+        require(self.nodes[node].poll() is None, f"node {node} has exited")
+        try:
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            return opener.open(f"http://{address(node, 2)}{path}", timeout=5).status == 200
+        except OSError:
+            return False
+
+    def stop(self, node, how=signal.SIGTERM):
+        self.nodes[node].send_signal(how)
+        self.nodes.pop(node).wait(TIMEOUT)
+
+    def command(self, words, through=None):
+        """The tool gets a single address, so it has to find the other nodes by itself."""
+        return [BROKER, *words.split(), "-b", address(min(self.nodes) if through is None else through)]
+
+    def attempt(self, words, through=None):
+        command = self.command(words, through)
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT)
+
+    def run(self, words, through=None):
+        """Runs a command that must succeed, and shows it with its output."""
+        step(f"corelog {words}")
+        result = self.attempt(words, through)
+        print("".join(f"    {line}\n" for line in (result.stdout + result.stderr).splitlines()), end="", flush=True)
+        require(result.returncode == 0, f"the exit status is {result.returncode}")
+        return result.stdout
+
+    def query(self, words):
+        result = self.attempt(f"{words} --json")
+        require(result.returncode in (0, 3), f"corelog {words}: {result.stderr}")
+        return json.loads(result.stdout)
+
+    def wait_until_healthy(self):
+        def healthy_status():
+            status = self.query("cluster status")
+            return status["healthy"] and [it["id"] for it in status["nodes"]] == sorted(self.nodes) and status
+
+        return wait_for("a healthy cluster of the running nodes", healthy_status)
+
+    def voters(self):
+        return [it["id"] for it in self.query("cluster status")["nodes"] if "controller" in it["roles"]]
+
+
+def fill_archive(cluster):
+    cluster.run(f"topic create {ARCHIVE} --partitions {ARCHIVE_PARTITIONS}")
+    producer, sizes = Producer({"bootstrap.servers": address(0), "enable.idempotence": True}), random.Random(1)
+    for partition in range(ARCHIVE_PARTITIONS):
+        for _ in range(sizes.randint(8, 64)):
+            producer.produce(ARCHIVE, os.urandom(64 << 10), partition=partition)
+    require(producer.flush(TIMEOUT) == 0, "the archive was not written")
+
+
+def grow_to_three(cluster):
+    step("restart node 0 as a cluster of one, and start nodes 1 and 2")
+    cluster.stop(0)
+    for node in (0, 1, 2):
+        cluster.start(node, controllers=[0])
+    for node in (1, 2):
+        cluster.run(f"cluster add-controller {node}")
+    for topic in (TOPIC, ARCHIVE):
+        cluster.run(f"topic alter {topic} --replicas 3 --yes")
+    cluster.run("cluster rebalance --yes")
+    status = cluster.wait_until_healthy()
+    require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
+
+
+def add_node(cluster, node, rebalance):
+    """Starts a node and calls `rebalance`. The load must become even, with little more copying than necessary."""
+    step(f"start node {node}")
+    cluster.start(node, controllers=[0, 1, 2])
+    is_reported = lambda: "corelog cluster rebalance" in cluster.attempt("cluster status").stdout
+    wait_for("the advice to rebalance", is_reported)
+    cluster.run("cluster status")
+    before = placement(cluster)
+    rebalance(cluster)
+    cluster.wait_until_healthy()
+    after = placement(cluster)
+    sizes = {name: it["size_bytes"] for name, it in after.items()}
+
+    held = lambda replicas: [sum(sizes[it] for it in sizes if id in replicas[it]["replicas"]) for id in cluster.nodes]
+    leaders = [sum(it["leader"] == id for it in after.values()) for id in cluster.nodes]
+    deviation = lambda values: max(abs(it * len(values) / sum(values) - 1) for it in values)
+    moved = sum(sizes[it] * len(set(after[it]["replicas"]) - set(before[it]["replicas"])) for it in sizes)
+    minimum = sum(max(0, sum(held(before)) / len(cluster.nodes) - it) for it in held(before))
+    result = f"bytes within {deviation(held(after)):.1%} of the mean, leaders within {deviation(leaders):.1%}"
+    result += f", {moved / minimum:.2f} times the minimum moved"
+    step(result)
+    require(max(deviation(held(after)), deviation(leaders)) <= 0.15 and moved <= 1.3 * minimum, result)
+    require(cluster.query("cluster rebalance --dry-run")["plan"]["move_count"] == 0, "a second rebalance has moves")
+
+
+def placement(cluster):
+    """Returns the replicas, the leader and the size of each partition."""
+    topics = [cluster.query(f"topic describe {name}") for name in (TOPIC, ARCHIVE, "__consumer_offsets")]
+    return {(topic["name"], it["partition"]): it for topic in topics for it in topic["partitions"]}
+
+
+def rebalance(cluster):
+    cluster.run("cluster rebalance --yes")
+
+
+def rebalance_with_killed_tool(cluster):
+    step("corelog cluster rebalance --yes --throttle 1MiB/s, killed midway")
+    tool = subprocess.Popen(cluster.command("cluster rebalance --yes --throttle 1MiB/s"), stdout=subprocess.DEVNULL)
+    newest = lambda: cluster.query("cluster moves")["operations"][0]
+    try:
+        wait_for("the first bytes", lambda: (it := newest())["state"] == "running" and it["bytes_done"] > 0)
+    finally:
+        tool.kill()
+        tool.wait()
+    require("running" in cluster.run("cluster moves"), "the rebalance has ended with the tool")
+    cluster.run(f"cluster moves {newest()['id']} --throttle 100MiB/s --wait")
+
+
+def decommission_running(cluster):
+    """Removes the active controller, which is also the only node that the tool is given."""
+    node = cluster.query("cluster status")["controller"]
+    cluster.run(f"node decommission {node} --yes", through=node)
+    step(f"node {node} exits with status {cluster.nodes[node].wait(TIMEOUT)}")
+    del cluster.nodes[node]
+    cluster.wait_until_healthy()
+
+
+def decommission_dead(cluster):
+    node = cluster.voters()[0]
+    step(f"kill node {node}")
+    cluster.stop(node, signal.SIGKILL)
+    is_fenced = lambda it: it["id"] == node and it["state"] == "fenced"
+    wait_for("the node to be fenced", lambda: any(map(is_fenced, cluster.query("cluster status")["nodes"])))
+    cluster.run(f"node decommission {node} --yes")
+    status = cluster.wait_until_healthy()
+    require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
+    require(cluster.voters() == sorted(cluster.nodes), "the votes have not moved to the remaining nodes")
+
+
+def restart_each(cluster):
+    nodes = sorted(cluster.nodes)
+    leads = lambda node: next(it["leads"] for it in cluster.query("cluster status")["nodes"] if it["id"] == node)
+    for node in nodes:
+        wait_for(f"node {node} to be safe to stop", lambda: cluster.attempt(f"node ok-to-stop {node}").returncode == 0)
+        cluster.run(f"node drain {node} --yes")
+        wait_for("the drained node to lead nothing", lambda: leads(node) == 0)
+        step(f"restart node {node}")
+        cluster.stop(node)
+        cluster.start(node, controllers=nodes)
+        wait_for(f"node {node} to be in sync", lambda: cluster.probe(node, "/ready?in-sync=1"))
+        require(leads(node) == 0, "the drain has not survived the restart")
+        cluster.run(f"node undrain {node}")
+        wait_for("the leaders to return", lambda: leads(node) > 0)
+
+
+def scenario(cluster):
+    cluster.start(0, controllers=[])
+    fill_archive(cluster)
+    load = Load(",".join(map(address, range(5))), replicas=1)
+    wait_for("the group to consume", lambda: sum(load.consumed) > 0)
+    grow_to_three(cluster)
+    add_node(cluster, 3, rebalance)
+    add_node(cluster, 4, rebalance_with_killed_tool)
+    decommission_running(cluster)
+    decommission_dead(cluster)
+    restart_each(cluster)
+    load.finish()
+    cluster.wait_until_healthy()
+    cluster.run("cluster status")
+
+
+def main():
+    # A termination must also stop the nodes.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAILED: terminated"))
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    cache.mkdir(parents=True, exist_ok=True)
+    cluster = Cluster(Path(tempfile.mkdtemp(prefix="corelog-scaling-", dir=cache)))
+    try:
+        scenario(cluster)
+        step("passed")
+    except BaseException:
+        for log in sorted(cluster.directory.glob("*.log")):
+            print(f"--- {log.name}", *log.read_text().splitlines()[-30:], sep="\n")
+        raise
+    finally:
+        for node in list(cluster.nodes):
+            cluster.stop(node, signal.SIGKILL)
+        shutil.rmtree(cluster.directory)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Runs the procedures of server/docs/scaling.md under load: grows one node to three and then five, rebalances,
+# decommissions a running node and a dead one, and restarts every node. Fails if the producer or the consumer group sees
+# an error, or if an acknowledged record is lost, duplicated or reordered.
+#   BROKER        the binary under test (builds and uses the release build)
+#   CLUSTER_PORT  the first of 50 ports (28000)
+set -euo pipefail
+ROOT=$(cd "$(dirname "$0")/../.." && pwd)
+. "$ROOT/scripts/lib/python-client.sh"
+[ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet)
+export BROKER=${BROKER:-$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")/release/corelog}
+exec "$PYTHON" -B "$ROOT/scripts/chaos/scaling.py"

@@ -8,8 +8,9 @@ pub mod groups;
 pub mod limits;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::memory::Class;
@@ -408,6 +409,47 @@ pub struct ConnectionStats {
     /// Counts of rejected client connections, by reason. Each is counted on the core that took it from the listening
     /// socket.
     pub rejected: ConnectionRejections,
+    /// The time for which quotas have stopped connections from being read, in nanoseconds.
+    pub throttled_ns: Counter,
+}
+
+/// The space of the filesystem that holds a data directory, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DirSpace {
+    /// The size of the filesystem.
+    pub capacity: u64,
+    /// The space that is available to the broker.
+    pub free: u64,
+}
+
+/// Metrics of the broker's directories.
+#[derive(Debug, Default)]
+pub struct DirStats {
+    /// The data or journal directory that holds this core's journal. Unset on a core without a shard.
+    pub journal: OnceLock<PathBuf>,
+    /// By the index of the data directory. Shard 0 measures the space for the whole node.
+    spaces: Mutex<BTreeMap<usize, Option<DirSpace>>>,
+}
+
+impl DirStats {
+    /// Stores the latest measurement of a data directory, which is `None` if it failed.
+    pub fn set_space(&self, data_dir: usize, space: Option<DirSpace>) {
+        self.spaces.lock().expect("the directory metrics lock is not poisoned").insert(data_dir, space);
+    }
+
+    /// Returns the latest measurement of a data directory, if this core has one.
+    pub fn space(&self, data_dir: usize) -> Option<DirSpace> {
+        *self.spaces.lock().expect("the directory metrics lock is not poisoned").get(&data_dir)?
+    }
+}
+
+/// The work that a core passes to shards: produced batches, and other requests such as the reads of a fetch.
+#[derive(Debug, Default)]
+pub struct RoutingStats {
+    /// Batches and requests for this core's own shard.
+    pub local: Counter,
+    /// Batches and requests for the shards of other cores.
+    pub remote: Counter,
 }
 
 /// All metrics of one core. Aligned so that two cores never share a cache line.
@@ -419,6 +461,12 @@ pub struct CoreStats {
     pub heartbeat_ns: Counter,
     /// The highest [`crate::io::Io::busy_time`] at any heartbeat, in nanoseconds.
     pub busy_ns: Counter,
+    /// The highest [`crate::io::Io::take_longest_run`] of about the last minute, in nanoseconds.
+    pub longest_run_ns: Gauge,
+    /// The share of the core's work that crosses to other cores.
+    pub routing: RoutingStats,
+    /// The broker's directories.
+    pub dirs: DirStats,
     /// 1 while the core is not ready to serve, otherwise 0. It is not ready in either of these cases:
     /// - Produce requests are rejected because the disk is full or has failed.
     /// - The node is only a controller and has no contact with an active controller.
@@ -466,6 +514,9 @@ impl Default for CoreStats {
         CoreStats {
             heartbeat_ns: Counter::default(),
             busy_ns: Counter::default(),
+            longest_run_ns: Gauge::default(),
+            routing: RoutingStats::default(),
+            dirs: DirStats::default(),
             is_unready: Gauge::default(),
             partitions: Gauge::default(),
             apis: std::array::from_fn(|_| ApiStats::default()),

@@ -111,6 +111,7 @@ served! {
     CorelogRemoteStorage,
     CorelogOperations,
     CorelogLag,
+    CorelogNodeStats,
 }
 
 impl Api {

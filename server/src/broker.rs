@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use engine::io::Io;
@@ -38,6 +38,8 @@ use crate::security::audit::Audit;
 use crate::security::authorizer::{AuthorizationCache, Authorizer};
 use crate::security::node::Security;
 use crate::security::preauth::HandshakePool;
+use crate::stats::clients::Queries;
+use crate::stats::topics::{SharedTopicTable, TrafficBuffer};
 
 /// The node's startup configuration, shared by all cores.
 pub struct BrokerConfig {
@@ -73,6 +75,16 @@ pub struct SharedState {
     pub log_levels: LevelControl,
     /// How much of its quota each client has used recently. Clients without a quota are not tracked.
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
+    /// The CPU of each core. Empty in a simulation.
+    pub cpus: Vec<usize>,
+    /// The Unix time in milliseconds at which the first core started.
+    pub start_time_ms: OnceLock<i64>,
+    /// The statistics of topics, partitions and data directories.
+    pub topics: SharedTopicTable,
+    /// The open requests for the statistics of all cores.
+    pub queries: Queries,
+    /// A recent metadata image, for threads that are not cores.
+    pub image: Mutex<Arc<MetadataImage>>,
     /// The statistics of each core that has started, by core index.
     pub stats: Mutex<BTreeMap<usize, Arc<CoreStats>>>,
 }
@@ -81,6 +93,16 @@ impl SharedState {
     /// Returns the statistics of the cores that have started, in the order of their indexes.
     pub fn core_stats(&self) -> Vec<Arc<CoreStats>> {
         self.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
+    }
+
+    /// Returns the cluster metadata as of up to a second ago. It is empty while the node starts.
+    pub(crate) fn image(&self) -> Arc<MetadataImage> {
+        self.image.lock().expect("the image lock is not poisoned").clone()
+    }
+
+    pub(crate) fn set_image(&self, image: Arc<MetadataImage>) {
+        let _freed_after_unlocking =
+            std::mem::replace(&mut *self.image.lock().expect("the image lock is not poisoned"), image);
     }
 }
 
@@ -108,6 +130,8 @@ pub struct Broker {
     pub preauth: Rc<HandshakePool>,
     /// Tracks client usage and computes throttle times.
     pub quotas: Rc<QuotaManager>,
+    /// The fetched records and the errors that this core has yet to publish.
+    pub traffic: TrafficBuffer,
     /// Notified when the node begins to shut down.
     pub stopping: Notify,
     /// Wakes the task that frees memory by closing slow connections. It is notified when a request has to wait for
@@ -190,6 +214,7 @@ impl Broker {
             limits: fixed,
             authorizer,
             quotas,
+            traffic: TrafficBuffer::default(),
             stopping: Notify::default(),
             memory_pressure: Notify::default(),
             large_log_requests: LargeRequestPool::default(),

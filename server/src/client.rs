@@ -16,6 +16,7 @@ use crate::security::audit::Actor;
 use crate::security::listener::Listener;
 use crate::security::principal::{ANONYMOUS, principal_of, user_of};
 use crate::security::sasl::Identity;
+use crate::stats::clients::ClientStats;
 
 /// Whether a client can still send requests and receive responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,13 +58,15 @@ pub struct Client {
     /// When one of the client's requests started waiting for memory to hold a large response; `None` if none is
     /// waiting.
     pub starved_since: Cell<Option<Instant>>,
+    /// The traffic of the connection.
+    pub stats: ClientStats,
     state: Cell<ClientState>,
     changed: Notify,
 }
 
 impl Client {
     /// Creates the unauthenticated client of a new connection.
-    pub fn new(peer: SocketAddr, listener: Arc<Listener>, connection_id: u64) -> Client {
+    pub fn new(peer: SocketAddr, listener: Arc<Listener>, connection_id: u64, now: Instant) -> Client {
         let address = peer.ip().to_canonical();
         Client {
             principal: OnceCell::new(),
@@ -77,6 +80,7 @@ impl Client {
             last_redirect: Cell::new(0),
             is_consumer: Cell::new(false),
             starved_since: Cell::new(None),
+            stats: ClientStats::new(now),
             state: Cell::new(ClientState::Connected),
             changed: Notify::default(),
         }

@@ -240,6 +240,7 @@ fn is_repeatable(api_key: ApiKey) -> bool {
             | ApiKey::ReadShareGroupState
             | ApiKey::ReadShareGroupStateSummary
             | ApiKey::DescribeShareGroupOffsets
+            | ApiKey::CorelogNodeStats
     )
 }
 
@@ -284,6 +285,7 @@ fn serve<'c>(
         Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
         Api::CorelogOperations => Box::pin(handlers::operations::serve(broker, context)),
         Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
+        Api::CorelogNodeStats => Box::pin(handlers::node_stats::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
         Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
         Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),

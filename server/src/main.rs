@@ -168,7 +168,7 @@ fn broker_config(
     }
     let security = security(settings, &node.settings)?;
     let has_volatile_storage = checks::has_volatile_storage(host, settings);
-    let shared = SharedState { log_levels, ..SharedState::default() };
+    let shared = SharedState { log_levels, cpus: plan.all(), ..SharedState::default() };
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 

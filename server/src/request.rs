@@ -156,6 +156,7 @@ impl RequestContext {
         let correlation_id = header.correlation_id;
         let (throttle, processing_time, processing_since) = Default::default();
         let started_at = stats::record_request(quotas.io(), api_key, frame.len() + PREFIX_BYTES);
+        client.stats.count_request(header.client_id.as_deref().unwrap_or_default(), frame.len() + PREFIX_BYTES);
         Ok(RequestContext {
             api,
             api_key,

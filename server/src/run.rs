@@ -21,7 +21,11 @@ use crate::connection::{self, Connections};
 use crate::limit_monitor::LimitMonitor;
 use crate::security::reload;
 use crate::security::scope::CENTURY;
-use crate::{handlers, limits, listener};
+use crate::stats::publisher::Publisher;
+use crate::{handlers, limits, listener, stats};
+
+/// The number of heartbeats for which a long task stays visible in the metrics, so that no scrape misses it.
+const LONGEST_RUN_HEARTBEATS: usize = 60;
 
 /// A fatal error that prevents the node from starting or continuing. Its message is meant for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -144,6 +148,7 @@ async fn serve_until_stopped(
     broker.io().spawn(Class::Foreground, receive_connections(broker.clone(), connections.clone()));
     broker.io().spawn(Class::Foreground, broker.preauth.clone().run());
     broker.io().spawn(Class::Foreground, publish_gauges(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, Publisher::run(broker.clone(), connections.clone()));
     if config.node.cluster.is_some() && config.node.is_broker() {
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
@@ -240,12 +245,15 @@ fn close(broker: &Broker, connections: &Connections) {
 /// Registers the core's statistics with the metrics endpoint and starts its liveness heartbeat.
 fn start_heartbeat(io: &Io, shared: &SharedState) {
     shared.stats.lock().expect("the stats lock is not poisoned").insert(io.core(), io.stats().clone());
+    shared.start_time_ms.get_or_init(|| io.wall_clock_ms());
     let task_io = io.clone();
     io.spawn(Class::Foreground, async move {
-        loop {
-            task_io.stats().record_heartbeat(task_io.now().0);
-            let busy_ns = &task_io.stats().busy_ns;
-            busy_ns.add((task_io.busy_time().as_nanos() as u64).saturating_sub(busy_ns.get()));
+        let mut longest_runs = [Duration::ZERO; LONGEST_RUN_HEARTBEATS];
+        for slot in (0..LONGEST_RUN_HEARTBEATS).cycle() {
+            stats::record_heartbeat(&task_io);
+            longest_runs[slot] = task_io.take_longest_run();
+            let longest = longest_runs.iter().max().map_or(0, Duration::as_nanos);
+            task_io.stats().longest_run_ns.set(longest as i64);
             task_io.sleep(limits::HEARTBEAT_INTERVAL).await;
         }
     });
@@ -265,6 +273,8 @@ async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
             listener::sample_limits(&broker);
             monitor.check(broker.io().now(), &broker.config.shared.core_stats());
         }
+        // Runs the `Publisher`, which therefore needs no timer of its own.
+        broker.core.signals().notify();
         broker.io().sleep(limits::HEARTBEAT_INTERVAL).await;
     }
 }

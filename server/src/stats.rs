@@ -1,9 +1,23 @@
-//! Records the per-core request statistics that [`crate::http`] exports.
+//! Records the statistics that [`crate::http`] exports and that CorelogNodeStats reports.
 //!
 //! The request path calls one function here per event. The statistics never affect behaviour.
 
+pub mod clients;
+pub(crate) mod node;
+pub mod publisher;
+pub(crate) mod ranking;
+pub mod report;
+pub mod topics;
+
 use engine::io::{Instant, Io};
 use engine::protocol::ApiKey;
+
+/// Records that the core is running its tasks, and how much CPU time it has used.
+pub fn record_heartbeat(io: &Io) {
+    let stats = io.stats();
+    stats.record_heartbeat(io.now().0);
+    stats.busy_ns.add((io.busy_time().as_nanos() as u64).saturating_sub(stats.busy_ns.get()));
+}
 
 /// Counts a request of `bytes` bytes whose header has been decoded. Returns the current time, for measuring latency.
 pub fn record_request(io: &Io, api_key: ApiKey, bytes: usize) -> Instant {

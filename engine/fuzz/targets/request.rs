@@ -110,6 +110,7 @@ apis! {
     CorelogRemoteStorage => CorelogRemoteStorageRequest;
     CorelogOperations => CorelogOperationsRequest;
     CorelogLag => CorelogLagRequest;
+    CorelogNodeStats => CorelogNodeStatsRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

@@ -222,6 +222,17 @@ impl Io {
         }
     }
 
+    /// Returns the longest time since the previous call for which this core ran tasks without checking its timers or
+    /// sleeping. That is at most four rounds of the event loop, and an upper limit for the longest step of a task. It is
+    /// only for metrics. Always zero in the simulator.
+    pub fn take_longest_run(&self) -> Duration {
+        match &self.0 {
+            Backend::Uring(io) => io.take_longest_run(),
+            #[cfg(feature = "sim")]
+            Backend::Sim(_) => Duration::ZERO,
+        }
+    }
+
     /// Reads the monotonic clock. This is the only clock that the engine may base decisions on.
     pub fn now(&self) -> Instant {
         backend!(self, Backend, io => io.now())

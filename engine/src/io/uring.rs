@@ -283,6 +283,11 @@ impl UringIo {
         Duration::from_nanos(system::thread_cpu_ns().saturating_sub(self.0.polling_ns.get()))
     }
 
+    /// Implements [`super::Io::take_longest_run`].
+    pub(crate) fn take_longest_run(&self) -> Duration {
+        self.0.timers.take_longest_run()
+    }
+
     /// Makes a directory's entries durable; see [`super::Io::sync_dir`].
     pub(crate) async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;

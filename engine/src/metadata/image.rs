@@ -155,6 +155,13 @@ impl From<Arc<MetadataImage>> for LocalImage {
     }
 }
 
+impl LocalImage {
+    /// Returns a handle that another thread can use.
+    pub fn share(&self) -> Arc<MetadataImage> {
+        Arc::clone(&self.0)
+    }
+}
+
 impl Deref for LocalImage {
     type Target = MetadataImage;
 

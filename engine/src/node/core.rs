@@ -20,6 +20,7 @@ use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
 use crate::shard::rate_limits::NodeRateLimiters;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
+use crate::shard::sampling::PartitionSampler;
 use crate::shard::storage::hung_disks::DiskReports;
 use crate::shard::tiering::RemoteTier;
 
@@ -82,6 +83,8 @@ pub enum Message {
     ControlReply(u64, ControllerReply),
     /// A client connection for the receiving core to serve.
     Connection(DetachedStream, Accepted),
+    /// Notifies [`Core::signals`] on the receiving core.
+    Signal,
     /// A request to tell the controller that this broker is ready or is stopping:
     /// `(sending core's index, request id, state)`. It goes to the CPU core that handles cluster metadata, which
     /// answers with a `ControlReply`.
@@ -183,6 +186,7 @@ pub(crate) struct CoreState {
     pub(super) control_notify: Notify,
     pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
     pub(super) connection_notify: Notify,
+    pub(super) signals: Notify,
     pub(super) memory_budget: MemoryBudget,
     pub(super) failure: DiskFailure,
     /// The component through which this node is a member of the controller's Raft quorum. If it terminates, the
@@ -287,6 +291,24 @@ impl Core {
         }
     }
 
+    /// Returns the sampler of this core's partitions, or `None` if the core has no shard.
+    pub fn partition_sampler(&self) -> Option<Rc<PartitionSampler>> {
+        self.0.shard.borrow().as_ref().map(|shard| shard.sampler.clone())
+    }
+
+    /// Notifies [`Core::signals`] on every core that serves connections, including this one.
+    pub fn signal_serving_cores(&self) {
+        (0..self.config().serving_cores()).for_each(|core| match core == self.io().core() {
+            true => self.0.signals.notify(),
+            false => self.send(core, Message::Signal),
+        });
+    }
+
+    /// Returns the notification by which another core points this core to work in the server's shared state.
+    pub fn signals(&self) -> &Notify {
+        &self.0.signals
+    }
+
     /// Waits for a fatal disk failure on this core and returns its description. The process must then exit.
     pub async fn failed(&self) -> String {
         self.0.failure.wait().await
@@ -346,6 +368,7 @@ impl Core {
     pub fn request(&self, shard: usize, request: Request) -> local::Receiver<Reply> {
         assert!(shard < self.shards(), "shard index {shard} is out of range");
         let (sender, receiver) = local::oneshot();
+        self.count_routed(shard);
         match self.own_shard(shard) {
             Some(own) => own.handle(request, ReplyTo::Local(sender)),
             None => {
@@ -366,6 +389,7 @@ impl Core {
             let shard = owner(part.id, self.shards());
             let batch =
                 ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to: pending.address(index) };
+            self.count_routed(shard);
             if let Some(own) = self.own_shard(shard) {
                 own.enqueue(batch);
             } else if self.0.exchange.send_batch(shard, batch) {
@@ -393,6 +417,11 @@ impl Core {
             Some(own) => own.cancel((own_number, token)),
             None => self.send(shard, Message::Cancel(own_number, token)),
         }
+    }
+
+    fn count_routed(&self, shard: usize) {
+        let routing = &self.io().stats().routing;
+        if shard == self.io().core() { routing.local.add(1) } else { routing.remote.add(1) }
     }
 
     /// Returns the shard with index `number` if it runs on this core.
@@ -553,6 +582,7 @@ impl Core {
                 self.0.connections.borrow_mut().push_back((stream, accepted));
                 self.0.connection_notify.notify();
             }
+            Message::Signal => self.0.signals.notify(),
             Message::BrokerState(from, token, state) => {
                 self.io().spawn(Class::Foreground, self.clone().change_broker_state(from, token, state));
             }

@@ -278,6 +278,7 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         control_replies: RefCell::default(),
         controls: RefCell::default(),
         control_notify: Notify::default(),
+        signals: Notify::default(),
         connections: RefCell::default(),
         connection_notify: Notify::default(),
         memory_budget: MemoryBudget::new(config.core_memory_bytes()),

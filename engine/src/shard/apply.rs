@@ -188,6 +188,7 @@ impl Shard {
     pub(super) fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
         if self.cluster.is_none() && may_lead_alone(&partition.log.borrow()) {
             partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
+            self.sampler.request(partition);
         }
     }
 
@@ -267,6 +268,7 @@ impl Shard {
         let mut partition = self.context.partitions.borrow_mut().remove(&id)?;
         partition.close(ErrorCode::UnknownTopicOrPartition);
         self.stats.count_removed(id);
+        self.sampler.on_removed(id, &mut partition);
         self.coordinators.close(id);
         self.shares.close(id);
         let log = partition.log.clone();

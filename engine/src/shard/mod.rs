@@ -26,6 +26,7 @@ pub(crate) mod rate_limits;
 pub(crate) mod replicas;
 pub(crate) mod reply;
 mod role;
+pub mod sampling;
 mod share_partitions;
 mod stats;
 pub(crate) mod storage;
@@ -75,6 +76,7 @@ use rate_limits::NodeRateLimiters;
 use replicas::Cluster;
 use replicas::repairs::Repairs;
 use reply::ReplyTo;
+use sampling::PartitionSampler;
 use share_partitions::Shares;
 use stats::ProduceStats;
 use storage::adopt::Adopter;
@@ -141,6 +143,7 @@ pub(crate) struct Shard {
     pub(crate) moves: Rc<Moves>,
     truncator: Truncator,
     stats: ProduceStats,
+    pub(crate) sampler: Rc<PartitionSampler>,
 }
 
 /// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
@@ -289,6 +292,8 @@ impl Shard {
         let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));
         let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
         let stats = ProduceStats::new(&context);
+        let sampler = Rc::new(PartitionSampler::new(&context, &store));
+        context.io.stats().dirs.journal.get_or_init(|| store.journal_disk.dir.clone());
         let slots =
             context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
         let slots = (slots as usize).div_ceil(context.shards);
@@ -331,6 +336,7 @@ impl Shard {
             moves,
             truncator,
             stats,
+            sampler,
         }
     }
 

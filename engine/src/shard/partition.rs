@@ -17,6 +17,7 @@ use super::message::{
 use super::purgatory::PendingAwait;
 use super::replicas::{Replicated, view};
 use super::role::LeaderState;
+use super::sampling::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
 use crate::log::journal::Journal;
@@ -41,6 +42,7 @@ pub(crate) struct Partition {
     pub name: Rc<str>,
     /// Replication state. `None` in single-node mode and during startup.
     pub(super) replicated: Option<Box<Replicated>>,
+    pub(super) sample_state: SampleState,
     data_dir: DirAssignment,
     role: LeaderState,
     rules: TopicRules,
@@ -192,6 +194,7 @@ impl Partition {
             name: log.name.clone(),
             log: Rc::new(RefCell::new(log)),
             replicated: None,
+            sample_state: SampleState::default(),
             data_dir,
             role: LeaderState::new(memory),
             rules: TopicRules::default(),
@@ -607,6 +610,7 @@ impl Partition {
         }
         let view = BatchView::parse(&batch.batch).expect("a validated batch must parse");
         let appended = log.append(journal, &view, self.role.epoch);
+        self.sample_state.count_produced(batch.record_count, batch.batch.len());
         if batch.is_transactional {
             self.role.verifications.on_transaction_opened(view.producer_id());
         }

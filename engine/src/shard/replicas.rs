@@ -400,6 +400,7 @@ impl Shard {
             self.coordinators.close(id);
             self.shares.close(id);
             self.stats.count_removed(id);
+            self.sampler.request(partition);
             self.store.log_start_advanced.notify();
             if let Some(epoch) = leader_epoch {
                 self.context.io.stats().replication.leader_changes.add(1);

@@ -117,8 +117,8 @@ pub(crate) enum CloseReason {
 
 /// Authenticates an accepted connection and serves its requests until it closes.
 pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, accepted: Accepted) {
-    let client =
-        Client::new(accepted.peer, broker.config.security.listeners[accepted.listener].clone(), connections.next_id());
+    let client_listener = broker.config.security.listeners[accepted.listener].clone();
+    let client = Client::new(accepted.peer, client_listener, connections.next_id(), broker.io().now());
     let mut reservation = broker.core.memory_budget().empty_reservation(memory::Class::Connections);
     reservation.force_resize(connection_bytes(client.listener.tls.is_some()));
     // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.
@@ -314,8 +314,11 @@ impl Connection {
     /// Stops reading requests for at least `time`, to enforce a quota.
     fn mute(&self, time: Duration) {
         if !time.is_zero() {
-            let until = self.broker.io().now() + time;
-            self.muted_until.set(self.muted_until.get().max(until));
+            let (now, before) = (self.broker.io().now(), self.muted_until.get());
+            self.muted_until.set(before.max(now + time));
+            let added = self.muted_until.get().since(before.max(now));
+            self.client.stats.count_throttled(added);
+            self.broker.io().stats().connections.throttled_ns.add(added.as_nanos() as u64);
         }
     }
 
@@ -507,6 +510,7 @@ async fn write_responses(connection: Rc<Connection>) {
             chunks.extend(more.chunks);
             connection.write_reservations.borrow_mut().extend(more.reservation);
         }
+        connection.client.stats.count_responses(bytes);
         let written = connection.write(chunks).await;
         connection.write_reservations.borrow_mut().clear();
         if close || written.is_err() {
@@ -585,6 +589,11 @@ impl Connections {
 
     fn list(&self) -> Vec<Rc<Connection>> {
         self.open.borrow().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the client of each open connection.
+    pub(crate) fn clients(&self) -> Vec<Rc<Client>> {
+        self.open.borrow().values().filter_map(|connection| Some(connection.upgrade()?.client.clone())).collect()
     }
 
     /// Closes all connections.

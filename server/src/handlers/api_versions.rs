@@ -42,6 +42,7 @@ pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Respons
         let error_code = ErrorCode::InvalidRequest.code();
         return context.respond(&ApiVersionsResponse { error_code, ..Default::default() });
     }
+    context.client.stats.set_software(&request.client_software_name, &request.client_software_version);
     let image = broker.image();
     if context.client.endpoint_type() == EndpointType::Broker && is_misrouted(&request, &image, broker.node_id()) {
         let error_code = ErrorCode::RebootstrapRequired.code();

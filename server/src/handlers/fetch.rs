@@ -38,6 +38,8 @@ use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::security::authorizer::{Operation, Resource};
+use crate::stats::report::Traffic;
+use crate::stats::topics::TrafficBuffer;
 
 /// First Fetch version with fetch sessions (KIP-227).
 const SESSIONS_VERSION: i16 = 7;
@@ -91,6 +93,7 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let summaries: Vec<FetchResultSummary> = in_flight.parts.iter().map(PartitionFetch::summary).collect();
     let session_result =
         fetch_sessions::finish(&broker.core, &principal, &fetch, summaries).await.ok_or(ConnectionError::Stopping)?;
+    in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
     let mut leaders = LeaderHints::new(broker, context);
     let responses = in_flight.responses(&fetch, &session_result.included, context.version, &mut leaders);
     let response = FetchResponse {
@@ -201,6 +204,17 @@ impl PartitionFetch {
     /// a diverging epoch or a preferred read replica.
     fn is_urgent(&self) -> bool {
         self.result.diverging_epoch.is_some() || self.preferred_replica().is_some()
+    }
+
+    /// Counts the final result in the metrics of its topic.
+    fn count(&self, buffer: &TrafficBuffer) {
+        let Ok(id) = self.id else { return };
+        let mut traffic = Traffic { fetch_errors: (self.result.error != ErrorCode::None).into(), ..Traffic::default() };
+        for batch in self.result.records.iter().flat_map(|chunk| batches(chunk).map_while(Result::ok)) {
+            traffic.bytes_out += batch.total_size() as u64;
+            traffic.records_out += if batch.attributes().is_control() { 0 } else { batch.record_count().max(0) as u64 };
+        }
+        buffer.add(id.topic_id, traffic);
     }
 
     fn summary(&self) -> FetchResultSummary {

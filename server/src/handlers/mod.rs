@@ -17,6 +17,7 @@ pub mod lag;
 mod loggers;
 pub mod logs;
 pub mod metadata;
+pub mod node_stats;
 pub mod offsets;
 pub mod operations;
 pub mod produce;

@@ -39,6 +39,7 @@ use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
+use crate::stats::report::Traffic;
 
 /// The client id under which Kafka's own tools may write internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";
@@ -403,17 +404,12 @@ impl InFlightProduce {
     /// acks=0 reports an error.
     async fn respond_into(&mut self, buffer: &mut Vec<u8>, yield_budget: &YieldBudget) -> bool {
         self.progress.collect_results();
-        let errors = self
-            .progress
-            .outcomes
-            .iter()
-            .map(|outcome| outcome.produced.error)
-            .filter(|error| *error != ErrorCode::None);
+        let failed = self.progress.outcomes.iter().filter(|outcome| outcome.produced.error != ErrorCode::None);
         let stays_open = if self.progress.acks == 0 {
             let log = |error: &ErrorCode| {
                 tracing::debug!(error = error.name(), "a Produce request with acks=0 failed; closing the connection")
             };
-            errors.clone().next().inspect(log).is_none()
+            failed.clone().map(|outcome| outcome.produced.error).next().inspect(log).is_none()
         } else {
             let encoded = self.context.respond_into(buffer, &self.build_response(yield_budget).await);
             encoded
@@ -423,7 +419,12 @@ impl InFlightProduce {
                 .is_ok()
         };
         // Count only after the last await, because up to there the future may be cancelled and restarted.
-        errors.for_each(|error| self.broker.io().stats().produce_errors.record(error.code()));
+        for outcome in failed {
+            self.broker.io().stats().produce_errors.record(outcome.produced.error.code());
+            if let Some(id) = outcome.id {
+                self.broker.traffic.add(id.topic_id, Traffic { produce_errors: 1, ..Traffic::default() });
+            }
+        }
         stays_open
     }
 

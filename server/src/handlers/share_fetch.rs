@@ -46,6 +46,8 @@ use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{authorize, reauthorize};
 use crate::security::authorizer::{Operation, Resource};
+use crate::stats::report::Traffic;
+use crate::stats::topics::TrafficBuffer;
 
 /// Authorizes the client, validates the group and member ids, and returns the share session key.
 fn session_key(
@@ -136,6 +138,7 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     if context.quotas.has_quotas() {
         context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Fetch, bytes as f64));
     }
+    in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
     let response = in_flight.response(context, request.share_session_epoch, &acknowledged).await;
     let response = context.respond(&response)?;
     in_flight.memory.force_settle(bytes);
@@ -316,6 +319,17 @@ impl PartitionFetch {
             Some(ShareAcquired::Records { records, .. }) => records,
             _ => &[],
         }
+    }
+
+    /// Counts the final result in the metrics of its topic.
+    fn count(&self, buffer: &TrafficBuffer) {
+        let Ok(id) = self.id else { return };
+        let mut traffic = Traffic { fetch_errors: (self.error() != ErrorCode::None).into(), ..Traffic::default() };
+        if let Some(ShareAcquired::Records { records, acquired }) = &self.acquisition {
+            traffic.bytes_out = records.iter().map(|chunk| chunk.len() as u64).sum();
+            traffic.records_out = acquired.iter().map(|run| (run.span.last - run.span.first + 1) as u64).sum();
+        }
+        buffer.add(id.topic_id, traffic);
     }
 
     /// Returns true if the partition has a read result or an error to report.

@@ -4,21 +4,27 @@
 //! `server/docs/metrics.md` is generated from this output.
 
 mod groups;
+mod resources;
+pub(super) mod topics;
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::Instant;
 use engine::io::store::StoreErrorKind;
 use engine::memory::Class;
+use engine::metadata::configs::broker_configs::Settings;
+use engine::metadata::image::MetadataImage;
 use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::limits::{Limit, LimitSummary};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
 
 use super::process::ProcessStats;
 use crate::apis::SERVED;
+use crate::stats::topics::MetricsOptions;
 
 /// Selects one counter from an API's statistics.
 type ApiCounterOf = fn(&ApiStats) -> &Counter;
@@ -29,6 +35,9 @@ type HistogramOf = fn(&CoreStats) -> &Histogram;
 /// The HTTP content type of the Prometheus text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// The label value of the series that combines everything beyond `metrics.max.series`. No topic can have this name.
+const OTHER: &str = "(other)";
+
 /// Node-wide values that do not belong to any one core.
 pub(super) struct Node {
     pub(super) is_ready: bool,
@@ -37,6 +46,16 @@ pub(super) struct Node {
     /// The CPU of each core.
     pub(super) cpus: Vec<usize>,
     pub(super) now: Instant,
+    pub(super) start_time_ms: i64,
+    pub(super) is_clustered: bool,
+    pub(super) data_dirs: Vec<PathBuf>,
+    /// The expiry of each TLS listener's certificate, in seconds since the Unix epoch.
+    pub(super) certificates: BTreeMap<String, i64>,
+    pub(super) settings: Arc<Settings>,
+    /// The cluster metadata. Empty while the node starts.
+    pub(super) image: Arc<MetadataImage>,
+    pub(super) options: MetricsOptions,
+    pub(super) topics: topics::TopicSnapshot,
 }
 
 /// Renders all metrics. Per-core values are summed, unless the metric has a `core` label.
@@ -52,6 +71,8 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.remote();
     groups::render(&mut text, node);
     text.node(node);
+    resources::render(&mut text, node);
+    topics::render(&mut text, node);
     text.process(process);
     text.out
 }
@@ -72,11 +93,53 @@ pub(crate) fn example() -> String {
         max_descriptors: Some(0),
         threads: Some(0),
     };
-    render(
-        &[core],
-        &Node { is_ready: true, memory_limit_bytes: 0, shards: 1, cpus: vec![0], now: Instant(0) },
-        &process,
-    )
+    let node = example_node(&core);
+    render(&[core], &node, &process)
+}
+
+/// Returns a node that leads the only partition of one topic, and has the optional metrics of partitions.
+#[cfg(test)]
+fn example_node(core: &CoreStats) -> Node {
+    use engine::metadata::image::Topic;
+    use engine::metadata::partitions::PartitionState;
+    use engine::protocol::Uuid;
+    use engine::shard::message::PartitionId;
+    use engine::shard::sampling::{LeaderOffsets, PartitionSample, Placement};
+
+    let (id, now, mut image) =
+        (PartitionId { topic_id: Uuid([1; 16]), partition: 0 }, Instant(0), MetadataImage::default());
+    let partitions = vec![PartitionState::new(vec![0], vec![0])];
+    let topic = Topic { name: "t".into(), id: id.topic_id, partitions, configs: BTreeMap::new() };
+    image.topics.insert_mut(id.topic_id, Arc::new(topic));
+    let options = MetricsOptions { max_series: 1, has_partitions: true, has_exporter_names: false };
+    let mut table = crate::stats::topics::TopicTable::default();
+    table.configure(options);
+    let sample = PartitionSample {
+        id,
+        before: None,
+        now: Some(Placement { data_dir: 0, bytes: 0 }),
+        offsets: Some(LeaderOffsets { start: 0, committed: 0, end: 0, blocked_at: None }),
+        produced_records: 0,
+        produced_bytes: 0,
+    };
+    table.apply(&sample, now);
+    core.dirs.journal.get_or_init(|| "data".into());
+    core.dirs.set_space(0, Some(engine::stats::DirSpace { capacity: 0, free: 0 }));
+    Node {
+        is_ready: true,
+        memory_limit_bytes: 0,
+        shards: 1,
+        cpus: vec![0],
+        now,
+        start_time_ms: 0,
+        is_clustered: false,
+        data_dirs: vec!["data".into()],
+        certificates: [("SSL".to_owned(), 0)].into(),
+        settings: Arc::default(),
+        image: Arc::new(image),
+        options,
+        topics: topics::TopicSnapshot::new(&table, now),
+    }
 }
 
 struct Renderer<'a> {
@@ -380,29 +443,6 @@ impl Renderer<'_> {
         let last = if scrubbed.clone().count() < node.shards { None } else { scrubbed.min() };
         let help = "Unix time in seconds of the last complete scrub. 0 until every shard has completed one.";
         self.one("corelog_last_scrub_timestamp_seconds", "gauge", help, last.unwrap_or(0));
-        let name = "corelog_core_stall_seconds";
-        self.family(
-            name,
-            "gauge",
-            "Seconds since each core last ran its tasks. The highest index is the metadata core.",
-        );
-        for (index, core) in self.cores.iter().enumerate() {
-            self.sample(name, &label("core", &index.to_string()), super::heartbeat_age(core, node.now).as_secs_f64());
-        }
-        let name = "corelog_core_cpu";
-        self.family(name, "gauge", "Number of the CPU to which each core is pinned.");
-        for (index, cpu) in node.cpus.iter().enumerate() {
-            self.sample(name, &label("core", &index.to_string()), cpu);
-        }
-        let name = "corelog_core_busy_seconds_total";
-        self.family(name, "counter", "User and system CPU time of each core in seconds, without --spin-us polling.");
-        for (index, core) in self.cores.iter().enumerate() {
-            self.sample(
-                name,
-                &label("core", &index.to_string()),
-                Duration::from_nanos(core.busy_ns.get()).as_secs_f64(),
-            );
-        }
         self.family("corelog_build_info", "gauge", "Always 1. The label gives the Corelog version.");
         self.sample("corelog_build_info", &label("version", env!("CARGO_PKG_VERSION")), 1);
     }
@@ -514,9 +554,14 @@ impl Renderer<'_> {
             counts.iter_mut().zip(histogram.counts()).for_each(|(all, own)| *all += own);
             sum += histogram.sum();
         }
+        self.buckets(name, label, &counts, sum.as_secs_f64());
+    }
+
+    /// Writes a histogram from the non-cumulative `counts` of its buckets.
+    fn buckets(&mut self, name: &str, label: &str, counts: &[u64], sum_seconds: f64) {
         let comma = if label.is_empty() { "" } else { "," };
         let mut count = 0;
-        for (bucket, bucket_count) in counts.into_iter().enumerate() {
+        for (bucket, bucket_count) in counts.iter().enumerate() {
             count += bucket_count;
             let bound = match BOUNDS_US.get(bucket) {
                 Some(us) => (*us as f64 / 1e6).to_string(),
@@ -525,22 +570,30 @@ impl Renderer<'_> {
             self.line(format_args!("{name}_bucket{{{label}{comma}le=\"{bound}\"}} {count}"));
         }
         let labels = if label.is_empty() { String::new() } else { format!("{{{label}}}") };
-        self.line(format_args!("{name}_sum{labels} {}", sum.as_secs_f64()));
+        self.line(format_args!("{name}_sum{labels} {sum_seconds}"));
         self.line(format_args!("{name}_count{labels} {count}"));
     }
 }
 
 fn label(key: &str, value: &str) -> String {
-    format!("{{{key}=\"{value}\"}}")
+    labels(&[(key, value)])
 }
 
-/// The label value of the series that combines everything beyond the limit on series.
-const OTHER: &str = "(other)";
-
-/// Formats labels whose values clients choose.
+/// Formats a label set. The values may be any text.
 fn labels(pairs: &[(&str, &str)]) -> String {
-    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    format!("{{{}}}", Vec::from_iter(pairs.iter().map(|(key, value)| format!("{key}=\"{}\"", escape(value)))).join(","))
+    let mut text = String::from("{");
+    for (index, (key, value)) in pairs.iter().enumerate() {
+        text.extend([if index > 0 { "," } else { "" }, key, "=\""]);
+        for c in value.chars() {
+            match c {
+                '\\' | '"' => text.extend(['\\', c]),
+                '\n' => text.push_str("\\n"),
+                _ => text.push(c),
+            }
+        }
+        text.push('"');
+    }
+    text + "}"
 }
 
 fn class_name(class: Class) -> &'static str {
@@ -569,5 +622,15 @@ fn class_name(class: Class) -> &'static str {
         Class::Remote => "remote",
         Class::Lag => "lag",
         Class::RequestProcessing => "request_processing",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_values_cannot_end_the_label_or_the_line() {
+        assert_eq!(labels(&[("a", "x\"} 1\n\\"), ("b", "")]), r#"{a="x\"} 1\n\\",b=""}"#);
     }
 }

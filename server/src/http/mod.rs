@@ -32,6 +32,7 @@ use crate::limits::{
 };
 use crate::security::audit::Actor;
 use crate::security::node::METRICS_LISTENER;
+use crate::stats::topics::MetricsOptions;
 
 /// Binds the metrics address, if there is one. If the default address is unavailable, logs a warning and returns
 /// `None`, since several brokers may share a machine.
@@ -66,22 +67,14 @@ pub fn serve(listener: TcpListener, config: Arc<BrokerConfig>, plan: &CorePlan) 
         if config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{}/metrics", listener.local_addr()?);
     let (shards, process) = (plan.shards.len(), process::ProcFiles::open());
-    let server = Arc::new(MetricsServer {
-        config,
-        shards,
-        cpus: plan.all(),
-        process,
-        connections: Mutex::default(),
-        ended: Condvar::new(),
-    });
+    let server =
+        Arc::new(MetricsServer { config, shards, process, connections: Mutex::default(), ended: Condvar::new() });
     uring::spawn_background_thread("metrics", move || server.serve(&listener))
 }
 
 struct MetricsServer {
     config: Arc<BrokerConfig>,
     shards: usize,
-    /// The CPU of each core.
-    cpus: Vec<usize>,
     process: process::ProcFiles,
     /// The connections being served, oldest first.
     connections: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
@@ -204,12 +197,23 @@ impl MetricsServer {
     }
 
     fn metrics(&self) -> String {
+        let (shared, settings, now) = (&self.config.shared, &self.config.node.settings, uring::now());
+        let (image, certificates) = (shared.image(), self.config.security.all_tls());
+        let topics = metrics::topics::TopicSnapshot::new(&shared.topics.lock(), now);
         let node = metrics::Node {
             is_ready: is_ready(&self.config.shared),
             memory_limit_bytes: self.config.node.memory_bytes,
             shards: self.config.node.shards,
-            cpus: self.cpus.clone(),
-            now: uring::now(),
+            cpus: shared.cpus.clone(),
+            now,
+            start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
+            is_clustered: self.config.node.cluster.is_some(),
+            data_dirs: self.config.node.data_dirs.clone(),
+            certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
+            settings: settings.clone(),
+            options: MetricsOptions::new(&image.broker_values(settings)),
+            image,
+            topics,
         };
         metrics::render(&self.config.shared.core_stats(), &node, &self.process.stats())
     }

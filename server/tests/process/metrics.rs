@@ -9,7 +9,7 @@ use super::broker::{Broker, Folder, await_some, command};
 use super::client::Client;
 
 /// Starts a broker with metrics enabled. Returns it and the metrics address.
-fn start_with_metrics(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
+pub(crate) fn start_with_metrics(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
     let mut command = command(folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).args(flags);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
@@ -39,11 +39,11 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> (u16, String) {
 }
 
 /// Strictly parsed metrics in the Prometheus text format.
-struct Scrape {
+pub(crate) struct Scrape {
     /// Each family's type.
     kinds: BTreeMap<String, String>,
     /// Each sample, by its name with its labels.
-    samples: BTreeMap<String, f64>,
+    pub(crate) samples: BTreeMap<String, f64>,
 }
 
 impl Scrape {
@@ -79,12 +79,12 @@ impl Scrape {
     }
 
     /// The value of a sample; 0 if there is none.
-    fn value(&self, name: &str) -> f64 {
+    pub(crate) fn value(&self, name: &str) -> f64 {
         self.samples.get(name).copied().unwrap_or(0.0)
     }
 }
 
-fn scrape(address: SocketAddr) -> Scrape {
+pub(crate) fn scrape(address: SocketAddr) -> Scrape {
     let (status, body) = get(address, "/metrics");
     assert_eq!(status, 200, "{body}");
     Scrape::parse(&body)
@@ -118,8 +118,9 @@ fn each_core_reports_its_cpu_and_busy_time() {
     let (first, last) = (cpus[0], cpus[cpus.len() - 1]);
     let (_broker, address) = start_with_metrics(&folder, &["--metadata-cores", &last.to_string()]);
     for (core, cpu) in [first, last].into_iter().enumerate() {
-        let value = |name: &str| scrape(address).value(&format!("{name}{{core=\"{core}\"}}"));
-        assert_eq!(value("corelog_core_cpu"), cpu as f64);
+        assert_eq!(scrape(address).value(&format!("corelog_core_cpu{{core=\"{core}\"}}")), cpu as f64);
+        let value = |name: &str| scrape(address).value(&format!("{name}{{core=\"{core}\",cpu=\"{cpu}\"}}"));
+        await_some("the longest task", || (value("corelog_core_longest_task_seconds") > 0.0).then_some(()));
         let before = value("corelog_core_busy_seconds_total");
         await_some("the busy time to grow", || (value("corelog_core_busy_seconds_total") > before).then_some(()));
     }

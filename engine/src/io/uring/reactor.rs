@@ -95,6 +95,7 @@ impl Reactor<'_> {
     fn sleep(&mut self) {
         let core = self.core;
         self.last_poll = None;
+        core.timers.end_run(system::monotonic_ns());
         if core.remote_waker.prepare_to_sleep() {
             self.ensure_event_read();
             if let Some(deadline) = core.timers.first() {

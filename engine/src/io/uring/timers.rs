@@ -23,6 +23,10 @@ pub(super) struct Timers {
     now: Cell<u64>,
     /// Whether `now` was read in the current round of the event loop.
     is_now_fresh: Cell<bool>,
+    /// When the timers were last checked. `None` if the core has slept since.
+    checked_at: Cell<Option<u64>>,
+    /// The longest time between a check of the timers and the next check or sleep.
+    longest_run_ns: Cell<u64>,
 }
 
 impl Timers {
@@ -39,8 +43,22 @@ impl Timers {
     /// Wakes the tasks whose deadline has passed, in deadline order.
     pub(super) fn fire(&self) {
         let now = self.read_clock();
+        self.end_run(now);
+        self.checked_at.set(Some(now));
         let next_due = || Some(self.sleepers.borrow_mut().first_entry().filter(|first| first.key().0 <= now)?.remove());
         std::iter::from_fn(next_due).for_each(Waker::wake);
+    }
+
+    /// Records that the core has stopped running tasks at `now`, to check its timers or to sleep.
+    pub(super) fn end_run(&self, now: u64) {
+        if let Some(since) = self.checked_at.take() {
+            self.longest_run_ns.update(|longest| longest.max(now - since));
+        }
+    }
+
+    /// Implements [`crate::io::Io::take_longest_run`].
+    pub(super) fn take_longest_run(&self) -> Duration {
+        Duration::from_nanos(self.longest_run_ns.take())
     }
 
     /// Sleeps for at least `duration`.

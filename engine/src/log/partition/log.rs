@@ -118,9 +118,8 @@ pub struct Log {
     pub(super) directory_dirty: bool,
     /// Whether the directory at the log's path has been verified to belong to this partition.
     pub(super) dir_ownership: DirOwnership,
-    /// Whether this log is in each of two work lists: the logs that need background storage work, and the logs that the
-    /// next checkpoint may have to save. Indexed by `DirtyList`.
-    in_dirty_sets: [bool; 2],
+    /// Whether this log is in each of the core's work lists. Indexed by `DirtyList`.
+    in_dirty_sets: [bool; 3],
     /// This log's current contribution to the core's disk usage total, in bytes.
     counted_bytes: u64,
     /// Size of the segments dropped from the log whose files may not have been removed yet, in bytes.
@@ -147,7 +146,7 @@ pub struct Log {
     pub(in crate::log) is_roll_requested: bool,
 }
 
-/// Names one of the two lists in which each CPU core keeps its dirty logs, meaning those with pending background work.
+/// Names one of the lists in which each CPU core keeps its dirty logs, meaning those with pending background work.
 /// Each log has a flag per list, so checking whether it is listed needs no search.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DirtyList {
@@ -155,6 +154,8 @@ pub(crate) enum DirtyList {
     Housekeeping,
     /// The logs whose state the next checkpoint may have to save.
     Checkpoint,
+    /// The logs that have changed since they were last sampled for the metrics.
+    Sample,
 }
 
 /// Maximum number of chunks that `received_before` visits when it counts the bytes from a given offset to the log end.
@@ -236,7 +237,7 @@ impl Log {
             repairs: 0,
             directory_dirty: false,
             dir_ownership,
-            in_dirty_sets: [false; 2],
+            in_dirty_sets: [false; 3],
             counted_bytes: 0,
             unremoved_bytes: 0,
             deleted: false,
@@ -978,6 +979,7 @@ impl Log {
         let has_work = match list {
             DirtyList::Housekeeping => self.needs_housekeeping(),
             DirtyList::Checkpoint => !self.deleted && (self.is_dirty() || self.needs_housekeeping()),
+            DirtyList::Sample => false,
         };
         self.in_dirty_sets[list as usize] = has_work;
         has_work

@@ -412,6 +412,15 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "message.timestamp.type",
         "Whether records carry the producer's timestamp (CreateTime) or the broker's (LogAppendTime).",
     ),
+    (
+        "metrics.kafka.exporter.enable",
+        "Whether /metrics also has the topic, partition and group metrics under the names that kafka_exporter uses.",
+    ),
+    (
+        "metrics.max.series",
+        "The maximum number of series that one metric with a topic, partition or group label has on a node. The rest is combined into one series with the label value (other).",
+    ),
+    ("metrics.partitions.enable", "Whether /metrics has series for each partition that the broker leads."),
     ("min.cleanable.dirty.ratio", "The fraction of a log that must be uncompacted before compaction runs."),
     ("min.compaction.lag.ms", "The minimum age of a record before it can be compacted."),
     (

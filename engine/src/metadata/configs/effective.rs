@@ -207,6 +207,13 @@ pub(crate) fn resolve(def: &TopicConfigDef, own: &BTreeMap<String, String>, brok
     def.config.default.expect("every topic config has a default").to_owned()
 }
 
+/// Returns the effective `retention.ms` of a topic with the config overrides `own`, or `None` if the age of its records
+/// is not limited.
+pub fn retention_ms(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Option<u64> {
+    let config = TopicConfig::resolve(own, broker);
+    u64::try_from(config.retention_ms).ok().filter(|_| config.delete)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

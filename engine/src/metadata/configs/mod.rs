@@ -5,7 +5,7 @@
 
 pub mod broker_configs;
 pub mod config_docs;
-pub(crate) mod effective;
+pub mod effective;
 pub mod reference;
 pub mod resource_configs;
 pub(crate) mod topic_configs;

@@ -335,6 +335,7 @@ impl Moves {
                 (&moved, self.context.partitions.borrow_mut().get_mut(&id))
             {
                 partition.set_data_dir(self.store.data_dirs.assign(to));
+                self.store.dirty_logs.request_sample(&mut partition.log.borrow_mut());
             }
             self.finishing.set(None);
             self.store.drained.notify();

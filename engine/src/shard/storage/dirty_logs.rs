@@ -9,7 +9,7 @@
 //!   points only: when it becomes durable, and when it is written to its segment.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::log::partition::{DirtyList, SharedLog};
 use crate::log::{Log, PartitionId};
@@ -23,6 +23,8 @@ pub(crate) struct DirtyLogs {
     busy: RefCell<Vec<SharedLog>>,
     /// Logs marked dirty since the last checkpoint.
     changed: RefCell<Vec<SharedLog>>,
+    /// The logs that have changed since they were last sampled for the metrics, longest waiting first.
+    unsampled: RefCell<VecDeque<PartitionId>>,
     /// The disk space in bytes of the segments of all logs on this shard, as last updated by a background task.
     bytes: Cell<u64>,
     /// For each compacted log that has records, the size in bytes of its largest possible compaction output.
@@ -43,6 +45,24 @@ impl DirtyLogs {
                 list.borrow_mut().push(shared.clone());
             }
         }
+        self.request_sample(log);
+    }
+
+    /// Marks a log as changed for the metrics only.
+    pub(crate) fn request_sample(&self, log: &mut Log) {
+        if log.join_list(DirtyList::Sample) {
+            self.unsampled.borrow_mut().push_back(log.id);
+        }
+    }
+
+    /// Returns the number of logs that wait to be sampled.
+    pub(crate) fn unsampled(&self) -> usize {
+        self.unsampled.borrow().len()
+    }
+
+    /// Takes the log that has waited longest to be sampled. Its topic may have been deleted.
+    pub(crate) fn next_unsampled(&self) -> Option<PartitionId> {
+        self.unsampled.borrow_mut().pop_front()
     }
 
     /// Returns the logs with records to write to segments or with segments to delete. Logs with no such work left are
@@ -59,7 +79,10 @@ impl DirtyLogs {
 
     /// Updates the total size of the shard's segments to reflect the current size of `log`.
     pub(crate) fn update_size(&self, log: &mut Log) {
-        self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
+        let before = self.bytes.replace(log.recount_stored_bytes(self.bytes.get()));
+        if before != self.bytes.get() {
+            self.request_sample(log);
+        }
         match log.max_compaction_bytes() {
             0 => self.compaction_bytes.borrow_mut().remove(&log.id),
             bytes => self.compaction_bytes.borrow_mut().insert(log.id, bytes),

@@ -30,6 +30,7 @@ use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant};
 use crate::shard::upcalls::{RequestRouter, Upcall};
+use crate::stats::DirSpace;
 
 /// Interval between disk usage checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -233,6 +234,8 @@ impl DiskQuota {
             let path = self.store.data_dirs.path(number);
             let found = self.context.io.disk_space(path).await;
             let is_known = found.is_ok();
+            let measured = |space: &DiskSpace| DirSpace { capacity: space.bytes, free: space.bytes_available };
+            self.context.io.stats().dirs.set_space(number, found.as_ref().ok().map(measured));
             let space = found.unwrap_or_else(|error| {
                 tracing::warn!(
                     "failed to measure the free disk space of directory {} ({error}); assuming that space is available",

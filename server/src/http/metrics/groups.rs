@@ -45,12 +45,11 @@ pub(super) fn render(text: &mut Renderer<'_>, node: &Node) {
     let groups: BTreeMap<&str, &GroupSample> =
         samples.iter().flat_map(|all| all.iter()).map(|it| (&*it.id, it)).collect();
     let groups = Vec::from_iter(groups.into_values());
-    render_lags(text, &groups, max_series(node));
-    render_states(text, groups, max_series(node));
-}
-
-fn max_series(_: &Node) -> usize {
-    2_000
+    render_lags(text, &groups, node.options.max_series);
+    if node.options.has_exporter_names {
+        render_exporter_names(text, &groups, node.options.max_series);
+    }
+    render_states(text, groups, node.options.max_series);
 }
 
 fn render_lags(text: &mut Renderer<'_>, groups: &[&GroupSample], max_series: usize) {
@@ -91,6 +90,23 @@ fn render_states(text: &mut Renderer<'_>, groups: Vec<&GroupSample>, max_series:
     let name = "corelog_group_rebalances_total";
     text.family(name, "counter", "Rebalances of each group since it was created: its generation or group epoch.");
     own.iter().for_each(|group| text.sample(name, &labels(&[("group", &group.id)]), group.epoch.max(0)));
+}
+
+/// Renders the group metrics of kafka_exporter. The coordinator keeps no lag per partition, so
+/// `kafka_consumergroup_lag` has no `partition` label, and only its sums equal the exporter's.
+fn render_exporter_names(text: &mut Renderer<'_>, groups: &[&GroupSample], max_series: usize) {
+    let all = groups.iter().flat_map(|group| group.topics.iter().map(|lag| (&*group.id, lag))).collect();
+    let (lags, _) = split(all, max_series, |(group, lag)| (*group, severity(lag)));
+    for name in ["kafka_consumergroup_lag", "kafka_consumergroup_lag_sum"] {
+        text.family(name, "gauge", "Lag in offsets, summed over the partitions of the topic.");
+        for (group, lag) in &lags {
+            text.sample(name, &labels(&[("consumergroup", group), ("topic", &lag.topic)]), lag.records);
+        }
+    }
+    let name = "kafka_consumergroup_members";
+    text.family(name, "gauge", "Members of the group.");
+    let (own, _) = split(groups.to_vec(), max_series, |group| (&*group.id, group.topics.iter().map(severity).max()));
+    own.iter().for_each(|group| text.sample(name, &labels(&[("consumergroup", &group.id)]), group.members));
 }
 
 /// Orders lags so that the worst is the greatest.

@@ -1,0 +1,150 @@
+//! Reports the partitions that have changed, for the metrics of topics, partitions and data directories.
+//!
+//! A log joins a list when it changes. The server takes samples from that list in small steps, so the cost follows the
+//! number of active partitions, and an idle shard does no work. No behaviour depends on the samples.
+//!
+//! Invariant: each sample repeats the placement that the previous sample of its partition gave, and a removed partition
+//! that was ever sampled gets a last sample. A consumer can therefore keep totals without remembering partitions.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use super::context::ShardContext;
+use super::partition::Partition;
+use super::storage::LogStore;
+use crate::io::YieldBudget;
+use crate::log::PartitionId;
+use crate::log::partition::DirtyList;
+
+/// The size of a replica and its location.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Placement {
+    /// The index of the data directory.
+    pub data_dir: usize,
+    /// The local record bytes, including those that are only in the journal so far.
+    pub bytes: u64,
+}
+
+/// The offsets of a partition that this broker leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaderOffsets {
+    /// The log start offset, over both tiers.
+    pub start: i64,
+    /// The high watermark.
+    pub committed: i64,
+    /// The log end offset.
+    pub end: i64,
+    /// The last stable offset, if an open transaction holds it below the high watermark.
+    pub blocked_at: Option<i64>,
+}
+
+/// The change of one replica since its previous sample.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PartitionSample {
+    /// The partition.
+    pub id: PartitionId,
+    /// The placement in the previous sample. `None` in the first sample.
+    pub before: Option<Placement>,
+    /// The current placement. `None` if the partition has been removed.
+    pub now: Option<Placement>,
+    /// `None` unless this broker is the leader.
+    pub offsets: Option<LeaderOffsets>,
+    /// The records that producers have appended since the previous sample.
+    pub produced_records: u64,
+    /// The size of the batches of those records.
+    pub produced_bytes: u64,
+}
+
+/// The state that a partition keeps between two samples.
+#[derive(Default)]
+pub(super) struct SampleState {
+    placement: Option<Placement>,
+    produced_records: u64,
+    produced_bytes: u64,
+}
+
+impl SampleState {
+    /// Counts a batch that a producer has appended.
+    pub(super) fn count_produced(&mut self, records: i32, bytes: usize) {
+        self.produced_records += records as u64;
+        self.produced_bytes += bytes as u64;
+    }
+
+    fn take(&mut self, id: PartitionId, now: Option<Placement>, offsets: Option<LeaderOffsets>) -> PartitionSample {
+        let SampleState { placement: before, produced_records, produced_bytes } =
+            std::mem::replace(self, SampleState { placement: now, ..SampleState::default() });
+        PartitionSample { id, before, now, offsets, produced_records, produced_bytes }
+    }
+}
+
+/// Takes the samples of one shard's partitions.
+pub struct PartitionSampler {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    /// The last samples of removed partitions.
+    removed: RefCell<VecDeque<PartitionSample>>,
+}
+
+impl PartitionSampler {
+    pub(super) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>) -> PartitionSampler {
+        PartitionSampler { context: context.clone(), store: store.clone(), removed: RefCell::default() }
+    }
+
+    /// Returns the number of partitions that wait for a sample.
+    pub fn pending(&self) -> usize {
+        self.removed.borrow().len() + self.store.dirty_logs.unsampled()
+    }
+
+    /// Samples up to `max` of the waiting partitions, longest waiting first.
+    pub fn take(&self, max: usize) -> Vec<PartitionSample> {
+        let next = |_| {
+            let removed = self.removed.borrow_mut().pop_front();
+            removed.or_else(|| self.sample(self.store.dirty_logs.next_unsampled()?))
+        };
+        let samples = (0..max).filter_map(next).collect();
+        if self.removed.borrow().is_empty() {
+            self.removed.take();
+        }
+        samples
+    }
+
+    /// Makes every partition wait for a sample.
+    pub async fn request_all(&self) {
+        let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
+        let request = |id| self.context.partitions.borrow().get(&id).into_iter().for_each(|it| self.request(it));
+        YieldBudget::short(&self.context.io).map(ids, request).await;
+    }
+
+    /// Makes a partition wait for a sample, after a change that leaves its log as it is.
+    pub(super) fn request(&self, partition: &Partition) {
+        self.store.dirty_logs.request_sample(&mut partition.log.borrow_mut());
+    }
+
+    /// Takes the last sample of a partition that has left the shard.
+    pub(super) fn on_removed(&self, id: PartitionId, partition: &mut Partition) {
+        let last = partition.sample_state.take(id, None, None);
+        self.removed.borrow_mut().extend(last.before.map(|_| last));
+    }
+
+    fn sample(&self, id: PartitionId) -> Option<PartitionSample> {
+        let mut partitions = self.context.partitions.borrow_mut();
+        let partition = partitions.get_mut(&id)?;
+        let mut log = partition.log.borrow_mut();
+        let bytes = log.stored_bytes() + log.undrained_bytes() as u64;
+        let offsets = partition.epoch_if_leader().map(|_| {
+            let (committed, stable) = (log.committed_end(), log.last_stable_offset());
+            let is_blocked = stable < committed && log.producers().first_open_offset().is_some();
+            let (start, end) = (log.earliest_offset(), log.log_end_offset());
+            LeaderOffsets { start, committed, end, blocked_at: is_blocked.then_some(stable) }
+        });
+        log.retain_in_list(DirtyList::Sample);
+        // The high watermark advances, and a truncation ends, without marking the log as changed.
+        if log.is_truncating() || offsets.is_some_and(|offsets| offsets.committed < offsets.end) {
+            self.store.dirty_logs.request_sample(&mut log);
+        }
+        drop(log);
+        let placement = Placement { data_dir: partition.data_dir().number(), bytes };
+        Some(partition.sample_state.take(id, Some(placement), offsets))
+    }
+}

@@ -1,0 +1,127 @@
+//! The metrics of a node's cores and directories, and those that describe the node itself.
+
+use engine::metadata::image::MetadataImage;
+
+use super::{Node, Renderer, labels};
+use crate::stats::node::{core_reports, dir_reports};
+use crate::stats::report::{CoreReport, DirReport};
+
+type CoreValueOf = fn(&CoreReport) -> f64;
+type DirValueOf = fn(&DirReport) -> Option<u64>;
+
+pub(super) fn render(text: &mut Renderer<'_>, node: &Node) {
+    cores(text, node);
+    dirs(text, node);
+    identity(text, node);
+}
+
+fn cores(text: &mut Renderer<'_>, node: &Node) {
+    let reports = core_reports(text.cores, &node.cpus, node.shards);
+    let labelled = |report: &CoreReport, more: &[(&str, &str)]| {
+        let (core, cpu) = (report.core.to_string(), report.cpu.map(|cpu| cpu.to_string()).unwrap_or_default());
+        labels(&[&[("core", &*core), ("cpu", &*cpu)][..], more].concat())
+    };
+    let name = "corelog_core_stall_seconds";
+    text.family(name, "gauge", "Seconds since each core last ran its tasks. The highest index is the metadata core.");
+    for (report, core) in reports.iter().zip(text.cores) {
+        text.sample(name, &labelled(report, &[]), crate::http::heartbeat_age(core, node.now).as_secs_f64());
+    }
+    let name = "corelog_core_cpu";
+    text.family(name, "gauge", "Number of the CPU to which each core is pinned.");
+    for (index, cpu) in node.cpus.iter().enumerate() {
+        text.sample(name, &labels(&[("core", &index.to_string())]), cpu);
+    }
+    let families: [(_, _, _, CoreValueOf); 6] = [
+        (
+            "corelog_core_busy_seconds_total",
+            "counter",
+            "User and system CPU time of each core in seconds, without --spin-us polling.",
+            |core| core.busy_us as f64 / 1e6,
+        ),
+        (
+            "corelog_core_longest_task_seconds",
+            "gauge",
+            "Longest time in the last minute for which each core ran tasks without a pause for its timers. No single \
+             task has delayed the core's requests by more.",
+            |core| core.longest_task_us as f64 / 1e6,
+        ),
+        ("corelog_core_partitions", "gauge", "Partition replicas of each core.", |core| core.partitions as f64),
+        ("corelog_core_connections", "gauge", "Open client connections of each core.", |core| core.connections as f64),
+        ("corelog_core_request_bytes_total", "counter", "Request bytes received by each core.", |core| {
+            core.request_bytes as f64
+        }),
+        ("corelog_core_response_bytes_total", "counter", "Response bytes produced by each core.", |core| {
+            core.response_bytes as f64
+        }),
+    ];
+    for (name, kind, help, select) in families {
+        text.family(name, kind, help);
+        reports.iter().for_each(|report| text.sample(name, &labelled(report, &[]), select(report)));
+    }
+    let name = "corelog_core_routed_total";
+    let help = "Produced batches and other requests that each core passed to its own shard (local) or to the shard of \
+                another core (remote).";
+    text.family(name, "counter", help);
+    for report in reports.iter().filter(|report| report.is_shard) {
+        text.sample(name, &labelled(report, &[("target", "local")]), report.routed_locally);
+        text.sample(name, &labelled(report, &[("target", "remote")]), report.routed_remotely);
+    }
+}
+
+fn dirs(text: &mut Renderer<'_>, node: &Node) {
+    let reports = dir_reports(text.cores, &node.data_dirs, &node.topics.dir_bytes);
+    let families: [(_, _, DirValueOf); 3] = [
+        ("corelog_dir_capacity_bytes", "Size of the filesystem that holds each data directory.", |dir| {
+            dir.capacity_bytes
+        }),
+        ("corelog_dir_free_bytes", "Space that is available to the broker on that filesystem.", |dir| dir.free_bytes),
+        ("corelog_dir_used_bytes", "Record bytes of the replicas in each data directory.", |dir| dir.used_bytes),
+    ];
+    for (name, help, select) in families {
+        text.family(name, "gauge", help);
+        for (dir, bytes) in reports.iter().filter_map(|dir| Some((dir, select(dir)?))) {
+            text.sample(name, &labels(&[("dir", &dir.path)]), bytes);
+        }
+    }
+    let name = "corelog_dir_flush_seconds";
+    text.family(name, "histogram", "Seconds to write and flush one commit group, by the directory of the journal.");
+    for (dir, latencies) in reports.iter().filter_map(|dir| Some((dir, dir.flush_latency.as_ref()?))) {
+        let label = labels(&[("dir", &dir.path)]);
+        text.buckets(name, &label[1..label.len() - 1], &latencies.counts, latencies.sum_us as f64 / 1e6);
+    }
+}
+
+fn identity(text: &mut Renderer<'_>, node: &Node) {
+    let name = "corelog_node_info";
+    text.family(name, "gauge", "Always 1. The label mode is cluster or single, and broker is true or false.");
+    let (node_id, values) = (node.settings.node_id.to_string(), node.image.broker_values(&node.settings));
+    let info = [
+        ("node_id", &*node_id),
+        ("cluster_id", &*node.image.cluster_id),
+        ("rack", values.text("broker.rack").unwrap_or_default()),
+        ("mode", if node.is_clustered { "cluster" } else { "single" }),
+        ("broker", if node.shards > 0 { "true" } else { "false" }),
+    ];
+    text.sample(name, &labels(&info), 1);
+    let help = "Unix time in seconds at which this process started.";
+    text.one("process_start_time_seconds", "gauge", help, node.start_time_ms as f64 / 1e3);
+    let name = "corelog_certificate_expiry_timestamp_seconds";
+    text.family(name, "gauge", "Unix time in seconds at which the certificate of each TLS listener expires.");
+    for (listener, expiry_s) in &node.certificates {
+        text.sample(name, &labels(&[("listener", listener)]), expiry_s);
+    }
+    let help = "Seconds for which quotas have stopped client connections from being read, summed over the connections.";
+    text.one(
+        "corelog_throttled_seconds_total",
+        "counter",
+        help,
+        text.sum(|core| &core.connections.throttled_ns) as f64 / 1e9,
+    );
+    let help = "Partitions led by this broker whose preferred leader is another broker.";
+    text.one("corelog_non_preferred_leaders", "gauge", help, non_preferred_leaders(&node.image, node.settings.node_id));
+}
+
+fn non_preferred_leaders(image: &MetadataImage, node_id: i32) -> usize {
+    let states = image.topics.values().flat_map(|topic| &topic.partitions);
+    states.filter(|state| state.leader == node_id && state.replicas.first() != Some(&node_id)).count()
+}

@@ -17,6 +17,7 @@ pub(crate) mod features;
 pub(crate) mod groups;
 pub(crate) mod log_dirs;
 pub(crate) mod metadata;
+pub(crate) mod node_stats;
 pub(crate) mod offsets;
 mod operations;
 pub(crate) mod quorum;

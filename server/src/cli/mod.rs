@@ -4,6 +4,7 @@ mod acl;
 mod apply;
 pub mod args;
 pub mod cert;
+pub mod client;
 pub mod cluster;
 pub mod cluster_config;
 mod completion;
@@ -23,6 +24,7 @@ mod quota;
 mod records;
 pub mod remote;
 mod status;
+pub mod top;
 mod topic;
 pub mod txn;
 mod user;
@@ -122,6 +124,12 @@ pub enum Command {
     Node(Family<NodeCommand>),
     /// List and abort transactions, and find hanging ones
     Txn(Family<TxnCommand>),
+    /// Show the load of cores, topics and clients, live
+    ///
+    /// Needs Corelog brokers, and Describe on the cluster. Ctrl-C ends the view
+    Top(top::TopArgs),
+    /// List the connections of clients
+    Client(Family<client::ClientCommand>),
     /// Inspect tiered storage, and restore a cluster from its remote store
     #[command(subcommand)]
     Remote(RemoteCommand),
@@ -175,6 +183,8 @@ fn dispatch(command: Command) -> Outcome {
         Command::Group(family) => group::run(family),
         Command::Node(family) => node::run(family),
         Command::Txn(family) => txn::run(family),
+        Command::Top(args) => top::run(args),
+        Command::Client(family) => client::run(family),
         Command::Remote(command) => remote::run(command),
         Command::Metadata(command) => done(cluster::metadata(command)),
         Command::Cert(args) => done(cert::generate(&args)),

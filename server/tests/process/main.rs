@@ -25,6 +25,7 @@ mod large_machines;
 mod log;
 mod log_command;
 mod metrics;
+mod node_stats;
 mod operations;
 mod sasl;
 mod scaling;

@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# Checks the files in server/deploy/monitoring with promtool, and against a real Prometheus that scrapes three nodes with
+# traffic and a lagging group. Unpacks Debian's prometheus package unless `prometheus` and `promtool` are on the PATH.
+#   BROKER        broker binary (the release build)
+#   CLUSTER_PORT  first of 100 ports (24700)
+set -euo pipefail
+ROOT=$(cd "$(dirname "$0")/../.." && pwd)
+source "$ROOT/scripts/lib/python-client.sh"
+source "$ROOT/scripts/lib/prometheus.sh"
+export BROKER=${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog} CLUSTER_PORT=${CLUSTER_PORT:-24700}
+exec "$PYTHON" "$ROOT/scripts/check/monitoring.py"

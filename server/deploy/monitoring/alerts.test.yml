@@ -1,0 +1,252 @@
+# Run with: promtool test rules alerts.test.yml
+# Each case has series for which the alert must fire, named "bad", and similar ones for which it must not.
+rule_files: [alerts.yml]
+tests:
+  - name: CorelogNodeDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="corelog",instance="bad"}', values: '1 0x9'}
+      - {series: 'up{job="corelog",instance="good"}', values: '1 1 1 1 1 0 1'}
+      - {series: 'up{job="web",instance="unrelated"}', values: '0x9'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogNodeDown", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogBrokerFenced
+    interval: 1m
+    input_series:
+      - {series: 'corelog_fenced_brokers{job="bad",instance="a"}', values: '1x9'}
+      - {series: 'corelog_fenced_brokers{job="bad",instance="b"}', values: '1x9'}
+      - {series: 'corelog_fenced_brokers{job="good",instance="a"}', values: '0x4 1x4'}
+      - {series: 'corelog_fenced_brokers{job="good",instance="b"}', values: '0x4 1x4'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="CorelogBrokerFenced", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{job="bad"}', value: 1}
+
+  - name: CorelogNotReady
+    interval: 1m
+    input_series:
+      - {series: 'corelog_ready{job="corelog",instance="bad"}', values: '0x9'}
+      - {series: 'corelog_ready{job="corelog",instance="good"}', values: '1x4 0x4'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogNotReady", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogNoSingleController
+    interval: 1m
+    input_series:
+      - {series: 'corelog_active_controller{job="bad",instance="a"}', values: '0x9'}
+      - {series: 'corelog_active_controller{job="bad",instance="b"}', values: '0x9'}
+      - {series: 'corelog_active_controller{job="good",instance="a"}', values: '1x9'}
+      - {series: 'corelog_active_controller{job="good",instance="b"}', values: '0x9'}
+      - {series: 'corelog_node_info{job="bad",instance="a",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_node_info{job="bad",instance="b",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_node_info{job="good",instance="a",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_node_info{job="good",instance="b",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_active_controller{job="split",instance="a"}', values: '1x9'}
+      - {series: 'corelog_active_controller{job="split",instance="b"}', values: '1x9'}
+      - {series: 'corelog_node_info{job="split",instance="a",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_node_info{job="split",instance="b",mode="cluster"}', values: '1x9'}
+      - {series: 'corelog_active_controller{job="single",instance="a"}', values: '0x9'}
+      - {series: 'corelog_node_info{job="single",instance="a",mode="single"}', values: '1x9'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="CorelogNoSingleController", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{job="bad"}', value: 1}
+          - {labels: '{job="split"}', value: 1}
+
+  - name: CorelogVoteMissing
+    interval: 1m
+    input_series:
+      - {series: 'corelog_vote_missing{job="corelog",instance="bad"}', values: '1x20'}
+      - {series: 'corelog_vote_missing{job="corelog",instance="good"}', values: '1x4 0x15'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogVoteMissing", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogOfflinePartitions
+    interval: 1m
+    input_series:
+      - {series: 'corelog_offline_partitions{job="bad",instance="a"}', values: '2x9'}
+      - {series: 'corelog_offline_partitions{job="bad",instance="b"}', values: '2x9'}
+      - {series: 'corelog_offline_partitions{job="good",instance="a"}', values: '0x4 2 0'}
+      - {series: 'corelog_offline_partitions{job="good",instance="b"}', values: '0x9'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="CorelogOfflinePartitions", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{job="bad"}', value: 1}
+
+  - name: CorelogUnderMinIsr
+    interval: 1m
+    input_series:
+      - {series: 'corelog_under_min_isr_partitions{job="bad",instance="a"}', values: '0x9'}
+      - {series: 'corelog_under_min_isr_partitions{job="bad",instance="b"}', values: '1x9'}
+      - {series: 'corelog_under_min_isr_partitions{job="good",instance="a"}', values: '0x9'}
+      - {series: 'corelog_under_min_isr_partitions{job="good",instance="b"}', values: '0x9'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="CorelogUnderMinIsr", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{job="bad"}', value: 1}
+
+  - name: CorelogUnderReplicated
+    interval: 1m
+    input_series:
+      - {series: 'corelog_under_replicated_partitions{job="bad",instance="a"}', values: '0x20'}
+      - {series: 'corelog_under_replicated_partitions{job="bad",instance="b"}', values: '3x20'}
+      - {series: 'corelog_under_replicated_partitions{job="good",instance="a"}', values: '0x20'}
+      - {series: 'corelog_under_replicated_partitions{job="good",instance="b"}', values: '0x9 3x10'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="CorelogUnderReplicated", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{job="bad"}', value: 1}
+
+  - name: CorelogDiskFilling
+    interval: 1m
+    input_series:
+      - {series: 'corelog_dir_free_bytes{job="corelog",instance="bad",dir="/d"}', values: '400-1x90'}
+      - {series: 'corelog_dir_free_bytes{job="corelog",instance="good",dir="/d"}', values: '500-1x90'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogDiskFilling", alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogSlowFlush
+    interval: 1m
+    input_series:
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="bad",dir="/d",le="0.01"}', values: '0+950x30'}
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="bad",dir="/d",le="1"}', values: '0+1000x30'}
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="bad",dir="/d",le="+Inf"}', values: '0+1000x30'}
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="good",dir="/d",le="0.01"}', values: '0+995x30'}
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="good",dir="/d",le="1"}', values: '0+1000x30'}
+      - {series: 'corelog_dir_flush_seconds_bucket{job="corelog",instance="good",dir="/d",le="+Inf"}', values: '0+1000x30'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogSlowFlush", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogCorruptRecords
+    interval: 1m
+    input_series:
+      - {series: 'corelog_corrupt_ranges{job="corelog",instance="bad"}', values: '0 0 1'}
+      - {series: 'corelog_corrupt_ranges{job="corelog",instance="good"}', values: '0 1 0'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogCorruptRecords", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogCorruptionRepaired
+    interval: 1m
+    input_series:
+      - {series: 'corelog_repaired_ranges_total{job="corelog",instance="bad"}', values: '0x80 1x9'}
+      - {series: 'corelog_repaired_ranges_total{job="corelog",instance="good"}', values: '0 1x90'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogCorruptionRepaired", alertstate="firing"})
+        eval_time: 85m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogLagRising
+    interval: 1m
+    input_series:
+      - {series: 'corelog_group_lag_seconds{job="corelog",instance="a",group="bad",topic="t"}', values: '300+30x30'}
+      - {series: 'corelog_group_lag_seconds{job="corelog",instance="a",group="falling",topic="t"}', values: '3000-30x30'}
+      - {series: 'corelog_group_lag_seconds{job="corelog",instance="a",group="small",topic="t"}', values: '0+5x30'}
+    promql_expr_test:
+      - expr: count by (group) (ALERTS{alertname="CorelogLagRising", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{group="bad"}', value: 1}
+
+  - name: CorelogLagNearRetention
+    interval: 1m
+    input_series:
+      - {series: 'corelog_group_lag_retention_ratio{job="corelog",instance="a",group="bad",topic="t"}', values: '0.85x9'}
+      - {series: 'corelog_group_lag_retention_ratio{job="corelog",instance="a",group="good",topic="t"}', values: '0.75x9'}
+    promql_expr_test:
+      - expr: count by (group) (ALERTS{alertname="CorelogLagNearRetention", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{group="bad"}', value: 1}
+
+  - name: CorelogHangingTransaction
+    interval: 1m
+    input_series:
+      - {series: 'corelog_oldest_open_transaction_seconds{job="corelog",instance="bad"}', values: '0+60x30'}
+      - {series: 'corelog_oldest_open_transaction_seconds{job="corelog",instance="good"}', values: '0+60x15 0+60x15'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogHangingTransaction", alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogCoreStalled
+    interval: 1m
+    input_series:
+      - {series: 'corelog_core_stall_seconds{job="corelog",instance="bad",core="0"}', values: '1 1 40'}
+      - {series: 'corelog_core_stall_seconds{job="corelog",instance="good",core="0"}', values: '1 1 1'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogCoreStalled", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogCoreSaturated
+    interval: 1m
+    input_series:
+      - {series: 'corelog_core_busy_seconds_total{job="corelog",instance="bad",core="0"}', values: '0+57x30'}
+      - {series: 'corelog_core_busy_seconds_total{job="corelog",instance="good",core="0"}', values: '0+50x30'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogCoreSaturated", alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'corelog_certificate_expiry_timestamp_seconds{job="corelog",instance="bad",listener="SSL"}', values: '1123200x9'}
+      - {series: 'corelog_certificate_expiry_timestamp_seconds{job="corelog",instance="good",listener="SSL"}', values: '1296000x9'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogCertificateExpiring", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogLimitNearlyReached
+    interval: 1m
+    input_series:
+      - {series: 'corelog_limit_used{job="corelog",instance="bad",limit="connections"}', values: '81x9'}
+      - {series: 'corelog_limit_used{job="corelog",instance="good",limit="connections"}', values: '79x9'}
+      - {series: 'corelog_limit_capacity{job="corelog",instance="bad",limit="connections"}', values: '100x9'}
+      - {series: 'corelog_limit_capacity{job="corelog",instance="good",limit="connections"}', values: '100x9'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogLimitNearlyReached", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogLimitReached
+    interval: 1m
+    input_series:
+      - {series: 'corelog_limit_reached_total{job="corelog",instance="bad",limit="connections"}', values: '0+1x20'}
+      - {series: 'corelog_limit_reached_total{job="corelog",instance="good",limit="connections"}', values: '0 7x20'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogLimitReached", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}

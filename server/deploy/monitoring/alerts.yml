@@ -1,0 +1,204 @@
+# Prometheus alert rules for Corelog. Each alert has an entry in server/docs/runbook.md and a case in alerts.test.yml.
+# Scrape each cluster as one job whose name contains "corelog".
+groups:
+  - name: corelog
+    rules:
+      - alert: CorelogNodeDown
+        expr: up{job=~".*corelog.*"} == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} does not answer scrapes.
+          runbook: runbook.md#corelognodedown
+
+      - alert: CorelogBrokerFenced
+        expr: max by (job) (corelog_fenced_brokers) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.job }} has {{ $value }} fenced brokers.
+          runbook: runbook.md#corelogbrokerfenced
+
+      - alert: CorelogNotReady
+        expr: corelog_ready == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} runs, but accepts no writes.
+          runbook: runbook.md#corelognotready
+
+      - alert: CorelogNoSingleController
+        expr: |-
+          sum by (job) (corelog_active_controller and on (job, instance) corelog_node_info{mode="cluster"}) != 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $labels.job }} has {{ $value }} active controllers.
+          runbook: runbook.md#corelognosinglecontroller
+
+      - alert: CorelogVoteMissing
+        expr: corelog_vote_missing > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Controller {{ $labels.instance }} has no vote in the quorum.
+          runbook: runbook.md#corelogvotemissing
+
+      - alert: CorelogOfflinePartitions
+        expr: max by (job) (corelog_offline_partitions) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $labels.job }} has {{ $value }} partitions without a leader.
+          runbook: runbook.md#corelogofflinepartitions
+
+      - alert: CorelogUnderMinIsr
+        expr: sum by (job) (corelog_under_min_isr_partitions) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $labels.job }} has {{ $value }} partitions that reject acks=all.
+          runbook: runbook.md#corelogunderminisr
+
+      - alert: CorelogUnderReplicated
+        expr: sum by (job) (corelog_under_replicated_partitions) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.job }} has {{ $value }} partitions with a replica out of sync.
+          runbook: runbook.md#corelogunderreplicated
+
+      - alert: CorelogDiskFilling
+        expr: predict_linear(corelog_dir_free_bytes[1h], 6 * 3600) < 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.dir }} on {{ $labels.instance }} will be full within 6 hours.
+          runbook: runbook.md#corelogdiskfilling
+
+      - alert: CorelogSlowFlush
+        expr: |-
+          histogram_quantile(0.99, sum by (job, instance, dir, le) (rate(corelog_dir_flush_seconds_bucket[5m]))) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The p99 flush time of {{ $labels.dir }} on {{ $labels.instance }} is {{ $value | humanizeDuration }}.
+          runbook: runbook.md#corelogslowflush
+
+      - alert: CorelogCorruptRecords
+        expr: corelog_corrupt_ranges > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} has corrupt records that are not repaired.
+          runbook: runbook.md#corelogcorruptrecords
+
+      - alert: CorelogCorruptionRepaired
+        expr: increase(corelog_repaired_ranges_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} has repaired corrupt records from another replica.
+          runbook: runbook.md#corelogcorruptionrepaired
+
+      - alert: CorelogLagRising
+        expr: |-
+          max by (job, group, topic) (corelog_group_lag_seconds) > 300
+          and max by (job, group, topic) (corelog_group_lag_seconds)
+            > max by (job, group, topic) (corelog_group_lag_seconds offset 5m)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind on {{ $labels.topic }}, and the lag is rising.
+          runbook: runbook.md#coreloglagrising
+
+      - alert: CorelogLagNearRetention
+        expr: max by (job, group, topic) (corelog_group_lag_retention_ratio) > 0.8
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} is about to lose unread records of {{ $labels.topic }} to retention.
+          runbook: runbook.md#coreloglagnearretention
+
+      - alert: CorelogHangingTransaction
+        expr: corelog_oldest_open_transaction_seconds > 1200
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A transaction has blocked consumers on {{ $labels.instance }} for {{ $value | humanizeDuration }}.
+          runbook: runbook.md#coreloghangingtransaction
+
+      - alert: CorelogCoreStalled
+        expr: corelog_core_stall_seconds > 10
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Core {{ $labels.core }} of {{ $labels.instance }} has run no task for {{ $value | humanizeDuration }}.
+          runbook: runbook.md#corelogcorestalled
+
+      - alert: CorelogCoreSaturated
+        expr: rate(corelog_core_busy_seconds_total[5m]) > 0.9
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Core {{ $labels.core }} (CPU {{ $labels.cpu }}) of {{ $labels.instance }} is {{ $value | humanizePercentage }} busy.
+          runbook: runbook.md#corelogcoresaturated
+
+      - alert: CorelogCertificateExpiring
+        expr: corelog_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The certificate of the listener {{ $labels.listener }} on {{ $labels.instance }} expires within 14 days, or has expired.
+          runbook: runbook.md#corelogcertificateexpiring
+
+      - alert: CorelogLimitNearlyReached
+        expr: corelog_limit_used / corelog_limit_capacity > 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}.
+          runbook: runbook.md#coreloglimitnearlyreached
+
+      - alert: CorelogLimitReached
+        expr: rate(corelog_limit_reached_total[5m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The limit {{ $labels.limit }} on {{ $labels.instance }} rejects, delays or evicts clients.
+          runbook: runbook.md#coreloglimitreached

@@ -20,6 +20,9 @@ const STEP: usize = 128;
 /// The rounds for which traffic waits for the first sample of its topic, which another core may have to take.
 const MAX_UNKNOWN_ROUNDS: u32 = 10;
 
+/// The memory that sampling adds to a partition: its state between two samples, and its entry in the list of changes.
+const SAMPLE_BYTES: usize = 64;
+
 /// Publishes one core's statistics.
 pub struct Publisher {
     broker: Rc<Broker>,
@@ -28,7 +31,7 @@ pub struct Publisher {
     row_generation: u64,
     /// The traffic of topics that are not in the table, and the rounds that it has waited.
     unknown: BTreeMap<Uuid, (Traffic, u32)>,
-    /// This core's share of the memory of the table.
+    /// This core's share of the memory of the table, and the memory for sampling its partitions.
     memory: Reservation,
 }
 
@@ -60,7 +63,8 @@ impl Publisher {
         }
         let Some(sampler) = self.broker.core.partition_sampler() else { return };
         let (generation, bytes) = shared.topics.with(io, |table| (table.row_generation(), table.memory_bytes())).await;
-        self.memory.force_resize(bytes / self.broker.core.shards());
+        self.memory
+            .force_resize(bytes / self.broker.core.shards() + io.stats().partitions.get() as usize * SAMPLE_BYTES);
         if std::mem::replace(&mut self.row_generation, generation) != generation {
             sampler.request_all().await;
         }

@@ -112,6 +112,7 @@ served! {
     CorelogOperations,
     CorelogLag,
     CorelogNodeStats,
+    CorelogDiagnostics,
 }
 
 impl Api {

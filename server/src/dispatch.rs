@@ -286,6 +286,7 @@ fn serve<'c>(
         Api::CorelogOperations => Box::pin(handlers::operations::serve(broker, context)),
         Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
         Api::CorelogNodeStats => Box::pin(handlers::node_stats::serve(broker, context)),
+        Api::CorelogDiagnostics => Box::pin(handlers::diagnostics::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
         Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
         Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),

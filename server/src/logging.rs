@@ -6,6 +6,7 @@
 
 mod json;
 mod levels;
+mod recent;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,12 +17,14 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
 use engine::io::uring;
-use tracing::Level;
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt, reload};
 
 pub use self::levels::{LevelControl, LogLevels, NOTICE_TARGET, ROOT_LOGGER, parse_level};
+use self::recent::RecentLines;
 use crate::limits::{AUDIT_QUEUE_LINES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_LINES};
 
 /// The format of the log (`--log-format`).
@@ -45,7 +48,7 @@ pub struct LogSettings {
 
 /// A message to the log writer thread.
 enum LogMessage {
-    Line(Vec<u8>),
+    Line(Vec<u8>, Level),
     /// Requests a confirmation once all earlier lines are written.
     Flush(Sender<()>),
 }
@@ -58,6 +61,8 @@ static AUDIT: Mutex<Option<(SyncSender<String>, Receiver<()>)>> = Mutex::new(Non
 static QUEUED: AtomicUsize = AtomicUsize::new(0);
 /// Number of log lines dropped since the last one was written.
 static DROPPED: AtomicUsize = AtomicUsize::new(0);
+/// The lines of the levels INFO and above that were written last. No core takes this lock.
+static RECENT: Mutex<RecentLines> = Mutex::new(RecentLines::new());
 /// Whether the format is [`LogFormat::Json`].
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
@@ -71,7 +76,7 @@ pub fn start(LogSettings { format, levels }: LogSettings) -> LevelControl {
     }
     let (filter, handle) = reload::Layer::new(levels.filter());
     let subscriber = tracing_subscriber::registry().with(filter);
-    let output = fmt::layer().with_writer(|| QueueWriter);
+    let output = fmt::layer().with_writer(QueueWriter(Level::INFO));
     match is_json {
         true => subscriber.with(output.event_format(json::JsonFormat)).init(),
         false => subscriber.with(output.with_ansi(io::IsTerminal::is_terminal(&io::stderr()))).init(),
@@ -127,7 +132,7 @@ fn is_at(file: &File, path: &Path) -> bool {
 /// First logs `exit_message`, even if the queue of log lines is full.
 pub fn finish(exit_message: Option<&str>) {
     if let Some(message) = exit_message {
-        enqueue(unfiltered_line(Level::ERROR, message));
+        enqueue(unfiltered_line(Level::ERROR, message), Level::ERROR);
     }
     if let Some((lines, flushed)) = AUDIT.lock().expect("the audit channel lock is not poisoned").take() {
         drop(lines.try_send(String::new()));
@@ -140,6 +145,11 @@ pub fn finish(exit_message: Option<&str>) {
     }
 }
 
+/// Returns the most recent log lines of the levels INFO and above. It must not be called on a core.
+pub(crate) fn recent_lines() -> String {
+    RECENT.lock().expect("the lock of the recent lines is not poisoned").text()
+}
+
 /// Formats a line that bypasses `tracing`, and so appears at every log level.
 fn unfiltered_line(level: Level, message: &str) -> Vec<u8> {
     match IS_JSON.load(Ordering::Relaxed) {
@@ -149,11 +159,11 @@ fn unfiltered_line(level: Level, message: &str) -> Vec<u8> {
 }
 
 /// Queues a line without blocking, or writes it directly if there is no writer thread.
-fn enqueue(line: Vec<u8>) {
+fn enqueue(line: Vec<u8>, level: Level) {
     match LOG_SENDER.get() {
         Some(queue) => {
             QUEUED.fetch_add(1, Ordering::Relaxed);
-            drop(queue.send(LogMessage::Line(line)));
+            drop(queue.send(LogMessage::Line(line, level)));
         }
         None => drop(io::stderr().write_all(&line)),
     }
@@ -164,7 +174,11 @@ fn write(message: &Receiver<LogMessage>) {
     let mut stderr = io::stderr();
     for message in message {
         match message {
-            LogMessage::Line(line) => {
+            LogMessage::Line(line, level) => {
+                // More verbose lines can quote requests.
+                if level <= Level::INFO {
+                    RECENT.lock().expect("the lock of the recent lines is not poisoned").push(&line);
+                }
                 let lost = DROPPED.swap(0, Ordering::Relaxed);
                 if lost > 0 {
                     let notice = format!(
@@ -181,13 +195,25 @@ fn write(message: &Receiver<LogMessage>) {
     }
 }
 
-/// The `Write` adapter for `tracing`. Each `write` call carries one whole line.
-struct QueueWriter;
+/// The `Write` adapter for `tracing`. Each `write` call carries one whole line of the given level.
+struct QueueWriter(Level);
+
+impl MakeWriter<'_> for QueueWriter {
+    type Writer = QueueWriter;
+
+    fn make_writer(&self) -> QueueWriter {
+        QueueWriter(self.0)
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> QueueWriter {
+        QueueWriter(*event.level())
+    }
+}
 
 impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if QUEUED.load(Ordering::Relaxed) < LOG_QUEUE_LINES {
-            enqueue(line.to_vec());
+            enqueue(line.to_vec(), self.0);
         } else {
             DROPPED.fetch_add(1, Ordering::Relaxed);
         }

@@ -111,6 +111,7 @@ apis! {
     CorelogOperations => CorelogOperationsRequest;
     CorelogLag => CorelogLagRequest;
     CorelogNodeStats => CorelogNodeStatsRequest;
+    CorelogDiagnostics => CorelogDiagnosticsRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

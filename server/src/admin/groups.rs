@@ -179,6 +179,13 @@ impl AdminClient {
         Ok(GroupList { groups: groups.into_iter().map(GroupDescription::into_summary).collect(), warnings })
     }
 
+    /// Describes those of the named groups whose coordinator responds, without their trends.
+    pub(crate) fn describe_groups(&self, names: &[String]) -> AdminResult<Vec<GroupDescription>> {
+        let mut groups = Vec::from_iter(self.group_positions(names)?.into_values().flatten());
+        self.measure_lag(&mut groups)?;
+        Ok(groups)
+    }
+
     /// Describes one group, with the trend of its lag if the coordinator knows it. If the group does not exist, the
     /// error suggests a similar name.
     pub(crate) fn describe_group(&self, name: &str) -> AdminResult<GroupDescription> {

@@ -5,6 +5,7 @@
 //! than per partition or group, and use Kafka's protocol wherever it suffices.
 
 pub(crate) mod acls;
+pub(crate) mod bundle;
 mod client;
 pub(crate) mod clock;
 pub(crate) mod cluster_configs;
@@ -13,6 +14,7 @@ mod connection;
 pub(crate) mod credentials;
 pub(crate) mod elections;
 mod error;
+pub(crate) mod explain;
 pub(crate) mod features;
 pub(crate) mod groups;
 pub(crate) mod log_dirs;

@@ -41,6 +41,8 @@ pub(crate) struct QuorumNode {
     pub directory_id: Uuid,
     pub is_voter: bool,
     pub is_responsive: bool,
+    /// The time since the active controller last heard from the node. `None` if it never has.
+    pub silent_ms: Option<u64>,
     /// One past the last metadata offset that the node has applied.
     pub end_offset: i64,
     /// The address at which other nodes reach this node. It is reported only for voters of the metadata quorum, so it
@@ -75,6 +77,7 @@ impl Quorum {
             directory_id: it.replica_directory_id,
             is_voter,
             is_responsive: it.last_fetch_timestamp >= 0 && now_ms - it.last_fetch_timestamp < UNRESPONSIVE_AFTER_MS,
+            silent_ms: (it.last_fetch_timestamp >= 0).then(|| (now_ms - it.last_fetch_timestamp).max(0) as u64),
             end_offset: it.log_end_offset,
             address: address(it.replica_id),
         };

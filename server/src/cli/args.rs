@@ -76,6 +76,16 @@ impl ClientArgs {
         Ok(AdminClient::new(bootstrap, credentials, self.timeout))
     }
 
+    /// Returns the given flags that select the cluster, for a command that the operator may run next.
+    pub(super) fn connection_flags(&self) -> Vec<(&'static str, String)> {
+        let flags = [
+            ("-b", Some(self.bootstrap_server.join(",")).filter(|addresses| !addresses.is_empty())),
+            ("--command-config", self.command_config.as_ref().map(|path| path.display().to_string())),
+            ("--context", self.context.clone()),
+        ];
+        flags.into_iter().filter_map(|(flag, value)| Some((flag, value?))).collect()
+    }
+
     /// Prints a command's result: `value` with `--json`, and otherwise the text that `render` returns.
     pub(super) fn print<T: serde::Serialize>(&self, value: &T, render: impl FnOnce(&T) -> String) {
         if self.json { output::print_json(value) } else { output::print(&render(value)) }

@@ -17,6 +17,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::cluster_config::{self, ConfigCommand};
 use super::elect::{self, ElectArgs};
+use super::explain::{self, HealthArgs};
 use super::features::{self, FeaturesArgs};
 use super::operations::{self, MoveArgs, MovesArgs};
 use super::outcome::{Outcome, SUCCESS};
@@ -58,6 +59,8 @@ pub enum ClusterCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Say in one sentence whether all nodes and partitions work. Exits with status 3 if not
+    Health(HealthArgs),
     /// Show and change broker configs, for all nodes or for one
     Config(Family<ConfigCommand>),
     /// Show and change the feature levels
@@ -142,6 +145,7 @@ pub(super) fn cluster(command: ClusterCommand) -> Outcome {
             return operations::run(&client, &Goal::Rebalance, moves, confirm);
         }
         ClusterCommand::Moves { args, client } => return operations::moves(&client, &args),
+        ClusterCommand::Health(args) => return explain::cluster_health(args),
         ClusterCommand::Config(family) => return cluster_config::run(family),
         ClusterCommand::Features(args) => return features::run(args),
         ClusterCommand::Elect(args) => return elect::run(args),

@@ -3,6 +3,7 @@
 mod acl;
 mod apply;
 pub mod args;
+pub mod bundle;
 pub mod cert;
 pub mod client;
 pub mod cluster;
@@ -11,6 +12,7 @@ mod completion;
 mod context;
 mod contexts;
 pub mod elect;
+pub mod explain;
 pub mod features;
 pub mod generate;
 pub mod group;
@@ -120,8 +122,17 @@ pub enum Command {
     /// Show cluster status, rebalance, and manage the controller quorum
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Drain or decommission a node
+    /// Check whether a node can stop, or drain or decommission it
     Node(Family<NodeCommand>),
+    /// Say what is wrong with a partition, topic, group or node, why, and which command to run next
+    ///
+    /// Without a name, shows the worst problems of the whole cluster. Changes nothing. The exit status is 3 if there is
+    /// a problem
+    Explain(explain::ExplainArgs),
+    /// Pack the cluster's status, configs, metrics and recent log lines into an archive for a support case
+    ///
+    /// The archive has no records and no secrets. Metrics and log lines need Alter on the cluster
+    Bundle(bundle::BundleArgs),
     /// List and abort transactions, and find hanging ones
     Txn(Family<TxnCommand>),
     /// Show the load of cores, topics and clients, live
@@ -182,6 +193,8 @@ fn dispatch(command: Command) -> Outcome {
         Command::Cluster(command) => cluster::cluster(command),
         Command::Group(family) => group::run(family),
         Command::Node(family) => node::run(family),
+        Command::Explain(args) => explain::explain(args),
+        Command::Bundle(args) => bundle::run(args),
         Command::Txn(family) => txn::run(family),
         Command::Top(args) => top::run(args),
         Command::Client(family) => client::run(family),

@@ -5,6 +5,7 @@ use engine::controller::operations::api::Goal;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::explain::{self, OkToStopArgs};
 use super::operations::{self, MoveArgs};
 use super::outcome::{Outcome, SUCCESS};
 use super::output::DRY_RUN;
@@ -12,6 +13,11 @@ use super::output::DRY_RUN;
 /// The subcommands of `corelog node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// Check whether nodes can stop without making anything unavailable
+    ///
+    /// Exits with status 3 and the reasons if a partition would go offline or fall below min.insync.replicas, or if the
+    /// controller quorum would lose its majority
+    OkToStop(OkToStopArgs),
     /// Move all leaderships off a node, and place no new replicas on it
     ///
     /// The node keeps its replicas, and stays drained across restarts until you undrain it. No data is copied
@@ -56,6 +62,7 @@ pub enum NodeCommand {
 
 pub(super) fn run(Family { command, client }: Family<NodeCommand>) -> Outcome {
     match command {
+        NodeCommand::OkToStop(args) => explain::ok_to_stop(&client, args),
         NodeCommand::Drain { id, detach, confirm } => {
             operations::run(&client, &Goal::Drain { node: id }, MoveArgs { throttle: None, detach }, confirm)
         }

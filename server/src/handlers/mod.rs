@@ -10,6 +10,7 @@ pub mod configs;
 pub mod consumer_groups;
 pub mod coordinators;
 pub mod credentials;
+pub mod diagnostics;
 pub mod fetch;
 pub mod group_offsets;
 pub mod groups;

@@ -86,6 +86,8 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         clients: clients.into_iter().map(|(_, client)| client).collect(),
         omitted_clients,
         unresponsive_cores,
+        // A shard with stale metadata is unready too, which is no fault of its disks.
+        rejects_writes: !broker.core.has_stale_metadata() && cores.iter().any(|core| core.is_unready.get() != 0),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

@@ -176,7 +176,7 @@ impl MetricsServer {
             false => ("503 Service Unavailable", PLAIN, format!("{failure}\n")),
         };
         match path {
-            "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
+            "/metrics" => ("200 OK", metrics::CONTENT_TYPE, render_metrics(&self.config, &self.process)),
             "/costs" if engine::costs::ARE_COUNTED => ("200 OK", PLAIN, engine::costs::report()),
             "/ready" => match wants_in_sync(query) {
                 None => ("400 Bad Request", PLAIN, "expected /ready or /ready?in-sync=1\n".to_owned()),
@@ -195,28 +195,33 @@ impl MetricsServer {
             _ => ("404 Not Found", PLAIN, "not found; the available paths are /metrics, /ready and /live\n".to_owned()),
         }
     }
+}
 
-    fn metrics(&self) -> String {
-        let (shared, settings, now) = (&self.config.shared, &self.config.node.settings, uring::now());
-        let (image, certificates) = (shared.image(), self.config.security.all_tls());
-        let topics = metrics::topics::TopicSnapshot::new(&shared.topics.lock(), now);
-        let node = metrics::Node {
-            is_ready: is_ready(&self.config.shared),
-            memory_limit_bytes: self.config.node.memory_bytes,
-            shards: self.config.node.shards,
-            cpus: shared.cpus.clone(),
-            now,
-            start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
-            is_clustered: self.config.node.cluster.is_some(),
-            data_dirs: self.config.node.data_dirs.clone(),
-            certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
-            settings: settings.clone(),
-            options: MetricsOptions::new(&image.broker_values(settings)),
-            image,
-            topics,
-        };
-        metrics::render(&self.config.shared.core_stats(), &node, &self.process.stats())
-    }
+/// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
+pub(crate) fn metrics_text(config: &BrokerConfig) -> String {
+    render_metrics(config, &process::ProcFiles::open())
+}
+
+fn render_metrics(config: &BrokerConfig, process: &process::ProcFiles) -> String {
+    let (shared, settings, now) = (&config.shared, &config.node.settings, uring::now());
+    let (image, certificates) = (shared.image(), config.security.all_tls());
+    let topics = metrics::topics::TopicSnapshot::new(&shared.topics.lock(), now);
+    let node = metrics::Node {
+        is_ready: is_ready(&config.shared),
+        memory_limit_bytes: config.node.memory_bytes,
+        shards: config.node.shards,
+        cpus: shared.cpus.clone(),
+        now,
+        start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
+        is_clustered: config.node.cluster.is_some(),
+        data_dirs: config.node.data_dirs.clone(),
+        certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
+        settings: settings.clone(),
+        options: MetricsOptions::new(&image.broker_values(settings)),
+        image,
+        topics,
+    };
+    metrics::render(&config.shared.core_stats(), &node, &process.stats())
 }
 
 /// Returns true if clients can connect and produce.

@@ -57,7 +57,7 @@ macro_rules! responses {
             $(Api::$api => respond::<$request>($context, |_request, response| {
                 fill!(response _request $code; $($fields)*);
             }),)*
-            Api::CorelogRemoteStorage | Api::CorelogOperations | Api::CorelogLag | Api::CorelogNodeStats => None,
+            Api::CorelogRemoteStorage | Api::CorelogOperations | Api::CorelogLag | Api::CorelogNodeStats | Api::CorelogDiagnostics => None,
         }
     };
 }

@@ -52,6 +52,8 @@ pub struct NodeStats {
     pub omitted_clients: usize,
     /// The cores that did not answer in time. Their connections are missing.
     pub unresponsive_cores: Vec<usize>,
+    /// True if a shard rejects all produce requests, because its disks are full or failing.
+    pub rejects_writes: bool,
 }
 
 /// The statistics of one core.

@@ -7,6 +7,7 @@
 mod bad_input;
 mod broker;
 mod budgets;
+mod bundle;
 mod certificates;
 mod cli;
 mod client;
@@ -15,6 +16,7 @@ mod cluster_commands;
 mod commands;
 mod configuration;
 mod disk_faults;
+mod explain;
 mod few_descriptors;
 mod first_checkpoint;
 mod groups;

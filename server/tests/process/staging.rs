@@ -185,7 +185,10 @@ impl Stage {
 
 /// The wire codes of ACLs.
 pub(crate) mod acl {
+    pub(crate) const TOPIC: i8 = 2;
+    pub(crate) const CLUSTER: i8 = 4;
     pub(crate) const TRANSACTIONAL_ID: i8 = 5;
+    pub(crate) const DESCRIBE: i8 = 8;
     /// Implies no other operation.
     pub(crate) const CREATE: i8 = 5;
 }

@@ -1,0 +1,90 @@
+//! Selects the rules for a subject, and sums up their findings.
+
+use super::command::Subject;
+use super::facts::{Facts, NodeState};
+use super::finding::{Cause, Explanation, Finding};
+use super::nodes::Impact;
+use super::words::{capitalized, count_is, join};
+use super::{groups, nodes, partitions};
+use crate::admin::units::count;
+
+/// Explains `subject`. `facts` has exactly the partitions and groups that matter for it.
+pub(super) fn diagnose(facts: &Facts, subject: &Subject) -> Explanation {
+    let of_partitions = || Finding::merge(partitions::all(facts).flat_map(|it| it.diagnose()));
+    let of_groups = || facts.groups.iter().flat_map(|group| groups::diagnose(facts, group));
+    let mut findings = Vec::from_iter(nodes::no_quorum(facts));
+    match subject {
+        Subject::Partition(_) | Subject::Topic(_) => findings.extend(of_partitions()),
+        Subject::Group(_) => findings.extend(of_groups()),
+        Subject::Node(id) => findings.extend(nodes::diagnose(facts, *id).into_iter().chain(nodes::skew(facts, *id))),
+        Subject::Cluster => {
+            let of_nodes = facts.nodes.keys().flat_map(|id| nodes::diagnose(facts, *id));
+            let all = of_nodes.chain(of_partitions()).chain(of_groups()).chain(nodes::cluster_skew(facts));
+            let has_quorum = findings.is_empty();
+            findings.extend(all.filter(|it| !is_reported_elsewhere(it.cause, has_quorum)));
+        }
+    }
+    let has_notices = !findings.is_empty();
+    Explanation::new(subject.clone(), findings, &facts.unknown, |problems| match problems {
+        0 if !facts.unknown.is_empty() => format!("No problem was found with {subject}, but some facts are missing."),
+        0 if has_notices && *subject != Subject::Cluster => {
+            format!("{} has no fault.", capitalized(&subject.to_string()))
+        }
+        0 => describe_healthy(facts, subject),
+        _ => describe_unhealthy(facts, subject, problems),
+    })
+}
+
+/// Returns true if the explanation of a whole cluster has another finding that covers `cause`.
+fn is_reported_elsewhere(cause: Cause, has_quorum: bool) -> bool {
+    match cause {
+        Cause::UnderReplicated | Cause::ReplicaCatchingUp | Cause::LeaderCannotWrite => true,
+        Cause::CoordinatorUnavailable | Cause::GroupBlockedByPartition | Cause::GroupBlockedByTransaction => true,
+        Cause::NodeDown | Cause::NoLeader | Cause::LeaderDown | Cause::IsrCannotShrink => !has_quorum,
+        _ => false,
+    }
+}
+
+fn describe_healthy(facts: &Facts, subject: &Subject) -> String {
+    let (name, partitions) = (capitalized(&subject.to_string()), facts.partitions.len());
+    let in_sync = |amount: usize, noun: &str| format!("{} in sync", count_is(amount, noun));
+    let state = match subject {
+        Subject::Cluster => {
+            format!("{} up, and {}", count_is(facts.nodes.len(), "node"), in_sync(partitions, "partition"))
+        }
+        Subject::Topic(_) => in_sync(partitions, "partition"),
+        Subject::Node(id) if facts.nodes.get(id).is_some_and(|it| it.address.is_none()) => {
+            "it is a controller, and is up".to_owned()
+        }
+        Subject::Node(id) => {
+            let led = facts.partitions.values().filter(|it| it.leader == Some(*id)).count();
+            format!("it leads {}, and {}", count(led, "partition"), in_sync(partitions, "replica"))
+        }
+        Subject::Partition(id) => {
+            let state = facts.partitions.get(id).and_then(|it| Some((it.leader?, it.isr.len())));
+            state.map_or(String::new(), |(leader, isr)| {
+                format!("node {leader} leads it, and {}", in_sync(isr, "replica"))
+            })
+        }
+        Subject::Group(_) => {
+            let group = facts.groups.first().and_then(|it| it.current.as_ref().ok());
+            return group.map_or(format!("{name} is healthy."), groups::describe_healthy);
+        }
+    };
+    format!("{name} is healthy: {state}.")
+}
+
+fn describe_unhealthy(facts: &Facts, subject: &Subject, problems: usize) -> String {
+    let (name, mut clauses) = (capitalized(&subject.to_string()), Vec::new());
+    if *subject == Subject::Cluster {
+        clauses.extend(nodes::no_quorum(facts).map(|_| "no controller is active".to_owned()));
+        let down = facts.nodes.keys().filter(|id| facts.state(**id) == NodeState::Down).count();
+        clauses.extend((down > 0).then(|| format!("{} down", count_is(down, "node"))));
+        clauses.extend(Impact::of(partitions::all(facts)).clauses());
+    }
+    match clauses.split_last() {
+        None => format!("{name} has {}.", count(problems, "problem")),
+        Some((only, [])) => format!("{name} is not healthy: {only}."),
+        Some((last, others)) => format!("{name} is not healthy: {}.", join([&others.join(", "), last])),
+    }
+}

@@ -1,0 +1,361 @@
+//! The rules for consumer groups.
+//!
+//! The committed offsets of a healthy group are always somewhat behind. A partition therefore counts as *behind* only
+//! if its oldest unconsumed record is older than [`Facts::long_delay`]. Whether a member is stuck, and whether a
+//! rebalance ends, follows from two descriptions of the group that are one commit interval apart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::command::Command;
+use super::facts::{Facts, GroupFacts};
+use super::finding::{Cause, Finding, Severity};
+use super::partitions;
+use super::words::{about, agree, count_is, join, millis};
+use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition, LagTrend};
+use crate::admin::metadata::TopicPartition;
+use crate::admin::units::{count, duration, number};
+
+const REBALANCE_STATES: [&str; 4] = ["PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"];
+/// The share of the retention limit from which a finding warns that unconsumed records will be deleted.
+const NEAR_RETENTION: f64 = 0.8;
+
+pub(super) fn id_of(partition: &GroupPartition) -> TopicPartition {
+    TopicPartition::new(&partition.topic, partition.partition)
+}
+
+fn is_rebalancing(group: &GroupDescription) -> bool {
+    REBALANCE_STATES.contains(&group.state.as_str())
+}
+
+/// Returns true if the partition has unconsumed records. Without an age, a lag of 1 may be a transaction marker.
+fn has_backlog(partition: &GroupPartition) -> bool {
+    partition.lag.is_some_and(|lag| partition.age_ms.map_or(lag > 1, |age| age > 0 && lag > 0))
+}
+
+fn is_old(facts: &Facts, partition: &GroupPartition) -> bool {
+    has_backlog(partition) && partition.age_ms.is_none_or(|ms| u128::from(ms) >= facts.long_delay().as_millis())
+}
+
+/// Returns true if the diagnosis of `group` needs a second description.
+pub(super) fn needs_observation(facts: &Facts, group: &GroupDescription) -> bool {
+    let is_suspect = |it: &GroupPartition| if group.members.is_empty() { has_backlog(it) } else { is_old(facts, it) };
+    is_rebalancing(group) || group.partitions.iter().any(is_suspect)
+}
+
+pub(super) fn diagnose(facts: &Facts, group: &GroupFacts) -> Vec<Finding> {
+    let (name, home) = (&group.name, facts.coordinator_partition(&group.name));
+    let summary = format!("Group {name} cannot join or commit: its coordinator is unavailable.");
+    let unavailable = Finding::new(Cause::CoordinatorUnavailable, summary);
+    let home_problem = partitions::find(facts, &home).and_then(|it| it.availability());
+    match (home_problem.filter(|it| it.severity == Severity::Critical), &group.current) {
+        (Some(cause), _) => {
+            vec![caused_by(unavailable.detail(format!("The coordinator is the leader of {home}.")), cause)]
+        }
+        (None, Err(reason)) => {
+            vec![unavailable.detail(reason).step("wait for a new coordinator", Command::WaitUntilHealthy)]
+        }
+        (None, Ok(current)) => {
+            let earlier = group.earlier.iter().flat_map(|it| &it.partitions).map(|it| (id_of(it), it)).collect();
+            Group { facts, name, current, earlier: group.earlier.as_ref(), earlier_partitions: earlier }.diagnose()
+        }
+    }
+}
+
+/// Completes `effect` with the sentences and steps of the finding that causes it.
+fn caused_by(effect: Finding, cause: Finding) -> Finding {
+    Finding { next: cause.next, ..effect.detail(cause.summary).details(cause.details) }
+}
+
+/// Returns a phrase such as `48,210 records, the oldest from 41 s ago`.
+fn backlog(partitions: &[&GroupPartition]) -> String {
+    let records = count(partitions.iter().filter_map(|it| it.lag).sum::<i64>(), "record");
+    match partitions.iter().filter_map(|it| it.age_ms).max() {
+        Some(ms) => format!("{records}, the oldest from {} ago", millis(ms)),
+        None => records,
+    }
+}
+
+fn retention_risk(partitions: &[&GroupPartition]) -> Option<String> {
+    let at_risk = partitions.iter().filter(|it| it.retention_ratio.is_some_and(|ratio| ratio > NEAR_RETENTION));
+    Some(join(at_risk.map(|it| id_of(it))))
+        .filter(|names| !names.is_empty())
+        .map(|names| format!("Retention will soon delete unconsumed records of {names}."))
+}
+
+fn label(member: &GroupMember) -> String {
+    format!("{}@{}", member.client_id, member.host.trim_start_matches('/'))
+}
+
+struct Group<'f> {
+    facts: &'f Facts,
+    name: &'f str,
+    current: &'f GroupDescription,
+    earlier: Option<&'f GroupDescription>,
+    earlier_partitions: BTreeMap<TopicPartition, &'f GroupPartition>,
+}
+
+impl Group<'_> {
+    fn diagnose(&self) -> Vec<Finding> {
+        let (mut blocking, mut deleted, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+        for partition in &self.current.partitions {
+            match self.blocker(partition) {
+                Some(cause) => blocking.push(cause),
+                None if partition.committed.zip(partition.start).is_some_and(|(at, start)| at < start) => {
+                    deleted.push(partition)
+                }
+                None => waiting.extend(has_backlog(partition).then_some(partition)),
+            }
+        }
+        let mut findings: Vec<Finding> =
+            Finding::merge(blocking).into_iter().map(|cause| self.blocked(cause)).collect();
+        findings.extend(self.offsets_deleted(&deleted));
+        if is_rebalancing(self.current) {
+            findings.push(self.rebalance(&waiting));
+            return findings;
+        }
+        // Consumers that assign partitions themselves commit without being members.
+        if self.current.members.is_empty()
+            && !self.current.partitions.iter().any(|it| self.has_committed(it) == Some(true))
+        {
+            findings.extend(self.no_members(&waiting));
+            return findings;
+        }
+        waiting.retain(|it| self.is_behind(it));
+        let has_owners =
+            self.current.kind != GroupKind::Share && self.current.partitions.iter().any(|it| it.member.is_some());
+        let (stalled, moving): (Vec<_>, Vec<_>) =
+            waiting.into_iter().partition(|it| has_owners && self.has_committed(it) == Some(false));
+        let mut by_member = BTreeMap::<_, Vec<_>>::new();
+        stalled.into_iter().for_each(|it| by_member.entry(it.member.as_deref()).or_default().push(it));
+        for (member, partitions) in by_member {
+            findings.push(match self.current.members.iter().find(|it| Some(it.id.as_str()) == member) {
+                Some(member) => self.stuck_member(member, &partitions),
+                None => self.unassigned(&partitions),
+            });
+        }
+        findings.extend(self.lag(&moving).into_iter().chain(self.idle_members().filter(|_| has_owners)));
+        findings
+    }
+
+    /// Returns whether the committed offset changed during the observation, or `None` without one.
+    fn has_committed(&self, partition: &GroupPartition) -> Option<bool> {
+        Some(self.earlier_partitions.get(&id_of(partition))?.committed != partition.committed)
+    }
+
+    /// Without an age, the lag must exceed the records that arrive within [`Facts::long_delay`].
+    fn is_behind(&self, partition: &GroupPartition) -> bool {
+        let Some(earlier) = self.earlier_partitions.get(&id_of(partition)) else { return false };
+        let produced = partition.end.zip(earlier.end).map_or(0, |(now, then)| now - then);
+        is_old(self.facts, partition)
+            && has_backlog(earlier)
+            && (partition.age_ms.is_some() || partition.lag > Some(2 * produced))
+    }
+
+    /// Returns the finding about the partition that keeps the group from reading it.
+    fn blocker(&self, own: &GroupPartition) -> Option<Finding> {
+        let partition = partitions::find(self.facts, &id_of(own))?;
+        if partition.is_offline() {
+            return partition.availability();
+        }
+        // The group may also read uncommitted records, but then it does not wait exactly there.
+        let stable_end = partition.state.transactions.first()?.start_offset;
+        let is_waiting = own.committed.is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
+        partition.transactions().into_iter().next().filter(|_| is_waiting)
+    }
+
+    fn blocked(&self, cause: Finding) -> Finding {
+        let (name, partitions) = (self.name, count(cause.partition_count, "partition"));
+        let effect = match cause.cause {
+            Cause::HangingTransaction | Cause::LongTransaction => Finding::new(
+                Cause::GroupBlockedByTransaction,
+                format!("Group {name} waits for an open transaction in {partitions}."),
+            ),
+            _ => Finding::new(Cause::GroupBlockedByPartition, format!("Group {name} cannot read {partitions}.")),
+        };
+        caused_by(effect, cause)
+    }
+
+    fn offsets_deleted(&self, partitions: &[&GroupPartition]) -> Option<Finding> {
+        let (first, name) = (partitions.first()?, self.name);
+        let missed: i64 = partitions.iter().filter_map(|it| Some(it.start? - it.committed?)).sum();
+        let summary = format!("Group {name} has missed {}, deleted before it committed them.", count(missed, "record"));
+        let (id, committed, start) = (id_of(first), number(first.committed?), number(first.start?));
+        let others = (partitions.len() > 1)
+            .then(|| format!("The same applies to {}.", join(partitions[1..].iter().map(|it| id_of(it)))));
+        let finding = Finding::new(Cause::OffsetsDeleted, summary)
+            .detail(format!(
+                "Its offset in {id} is {committed}, but retention or a trim has moved the start to {start}."
+            ))
+            .detail("A consumer now follows its auto.offset.reset; with latest, it also skips the remaining records.")
+            .details(others);
+        let stop = if self.current.members.is_empty() { "" } else { "stop the members, and " };
+        let action = format!("{stop}continue at the oldest remaining record");
+        Some(finding.step(action, Command::Seek(name.to_owned(), id, "earliest")))
+    }
+
+    fn rebalance(&self, waiting: &[&GroupPartition]) -> Finding {
+        let (name, state) = (self.name, self.current.state.as_str());
+        let waits_for = match state {
+            "PreparingRebalance" => "every member to rejoin, which a member does only when it polls",
+            "CompletingRebalance" => "the group's leader to send the assignment",
+            "Assigning" => "the new assignment to be computed",
+            _ => "members to give up partitions, which a member does only when it polls",
+        };
+        let details = [
+            format!("In the state {state}, the coordinator waits for {waits_for}."),
+            format!("The members are {}.", join(BTreeSet::from_iter(self.current.members.iter().map(label)))),
+        ];
+        let details =
+            details.into_iter().chain((!waiting.is_empty()).then(|| format!("The lag is {}.", backlog(waiting))));
+        let describe = Command::DescribeGroup(name.to_owned());
+        match self.earlier.is_some_and(is_rebalancing) {
+            false => Finding::new(Cause::Rebalancing, format!("Group {name} is rebalancing."))
+                .details(details)
+                .step("wait a few seconds", describe),
+            true => {
+                let summary = format!(
+                    "Group {name} is stuck in a rebalance: it has not settled in {}.",
+                    duration(self.facts.observed)
+                );
+                Finding::new(Cause::RebalanceStuck, summary)
+                    .details(details)
+                    .detail("A member that does not respond is removed after its max.poll.interval.ms.")
+                    .step("find the member that is blocked or keeps restarting, and fix or stop it", describe)
+            }
+        }
+    }
+
+    fn no_members(&self, waiting: &[&GroupPartition]) -> Option<Finding> {
+        let (name, topics) = (self.name, BTreeSet::from_iter(waiting.iter().map(|it| &it.topic)));
+        (!waiting.is_empty()).then(|| {
+            Finding::new(
+                Cause::NoMembers,
+                format!("Group {name} has no members, so nothing consumes {}.", join(topics)),
+            )
+            .detail(format!("Its lag is {}.", backlog(waiting)))
+            .details(retention_risk(waiting))
+            .step("start its consumers, and watch the lag fall", Command::DescribeGroup(name.to_owned()))
+            .step("if the group is no longer used, delete it", Command::DeleteGroup(name.to_owned()))
+        })
+    }
+
+    fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition]) -> Finding {
+        let (name, id, offset) = (self.name, id_of(partitions[0]), partitions[0].committed.unwrap_or(0));
+        let (names, observed) = (join(partitions.iter().map(|it| id_of(it))), duration(self.facts.observed));
+        let summary =
+            format!("Member {} of group {name} is stuck: it has not committed {names} in {observed}.", label(member));
+        Finding::new(Cause::MemberStuck, summary)
+            .detail(format!("Its lag is {}.", backlog(partitions)))
+            .detail("It still sends heartbeats, so it keeps its partitions. It may be blocked, or retry one record.")
+            .details(retention_risk(partitions))
+            .step("read the member's log, and look at its next record", Command::ReadRecord(id.clone(), offset))
+            .step("to skip that record, stop the members and move the offset", Command::Seek(name.to_owned(), id, "+1"))
+    }
+
+    fn unassigned(&self, partitions: &[&GroupPartition]) -> Finding {
+        let (name, names) = (self.name, join(partitions.iter().map(|it| id_of(it))));
+        let topic = &partitions[0].topic;
+        Finding::new(
+            Cause::UnassignedPartitions,
+            format!("No member of group {name} reads {names}, although it has offsets there."),
+        )
+        .detail(format!("The lag there is {}.", backlog(partitions)))
+        .step("check the subscriptions of the members", Command::DescribeGroup(name.to_owned()))
+        .step(
+            format!("if the group no longer reads {topic}, delete these offsets"),
+            Command::DeleteGroupOffsets(name.to_owned(), topic.clone()),
+        )
+    }
+
+    /// Returns the coordinator's trend, which covers a longer time, or else the one of the observation.
+    fn trend(&self, partitions: &[&GroupPartition]) -> LagTrend {
+        let earlier = partitions.iter().filter_map(|it| self.earlier_partitions.get(&id_of(it))?.lag).sum::<i64>();
+        let lag = partitions.iter().filter_map(|it| it.lag).sum::<i64>();
+        let records_per_s = (lag - earlier).abs() as f64 / self.facts.observed.as_secs_f64();
+        self.current.trend.unwrap_or_else(|| match lag.cmp(&earlier) {
+            std::cmp::Ordering::Greater => LagTrend::Rising { records_per_s },
+            std::cmp::Ordering::Less => {
+                LagTrend::Falling { records_per_s, caught_up_in_ms: (lag as f64 / records_per_s * 1e3) as u64 }
+            }
+            std::cmp::Ordering::Equal => LagTrend::Steady,
+        })
+    }
+
+    fn lag(&self, partitions: &[&GroupPartition]) -> Option<Finding> {
+        let (name, worst) = (self.name, partitions.iter().max_by_key(|it| it.lag)?);
+        let rate = |records_per_s: f64| format!("{} per second", count(records_per_s.ceil() as u64, "record"));
+        let describe = Command::DescribeGroup(name.to_owned());
+        let finding = match self.trend(partitions) {
+            LagTrend::Rising { records_per_s } => Finding::new(
+                Cause::LagRising,
+                format!("Group {name} is falling behind: its lag rises by {}.", rate(records_per_s)),
+            ),
+            LagTrend::Falling { records_per_s, caught_up_in_ms } => {
+                let (rate, time) = (rate(records_per_s), about(caught_up_in_ms as f64 / 1e3));
+                Finding::new(
+                    Cause::LagFalling,
+                    format!("Group {name} is catching up: its lag falls by {rate}, and is gone in {time}."),
+                )
+            }
+            LagTrend::Steady => {
+                Finding::new(Cause::LagSteady, format!("Group {name} is behind, and is not catching up."))
+            }
+        };
+        let finding = finding
+            .detail(format!("The lag is {}.", backlog(partitions)))
+            .details(
+                (partitions.len() > 1)
+                    .then(|| format!("The largest part is in {}: {}.", id_of(worst), backlog(&[*worst]))),
+            )
+            .details(retention_risk(partitions));
+        let (members, total) = (self.current.members.len(), self.current.partitions.len());
+        Some(match finding.cause {
+            Cause::LagFalling => finding.step("wait, and watch the lag", describe),
+            _ if members < total || self.current.kind == GroupKind::Share => finding.step(
+                format!(
+                    "add consumers or make them faster; the group has {} for {}",
+                    count(members, "member"),
+                    count(total, "partition")
+                ),
+                describe,
+            ),
+            _ => {
+                finding.step("make the consumers faster; more members would be idle without more partitions", describe)
+            }
+        })
+    }
+
+    fn idle_members(&self) -> Option<Finding> {
+        let (name, members, partitions) = (self.name, &self.current.members, &self.current.partitions);
+        let idle: Vec<_> = members.iter().filter(|it| it.assignment.values().all(Vec::is_empty)).collect();
+        let assigned: Vec<_> = partitions.iter().filter(|it| it.member.is_some()).collect();
+        let topic = &assigned.first().filter(|_| !idle.is_empty())?.topic;
+        let sizes = format!("{} for {}", count(members.len(), "member"), count(assigned.len(), "partition"));
+        let finding = Finding::new(
+            Cause::IdleMembers,
+            format!("Group {name} has {sizes}, so {} idle.", count_is(idle.len(), "member")),
+        )
+        .detail(format!("Only one member reads each partition. Idle: {}.", join(idle.iter().map(|it| label(it)))))
+        .step(format!("keep {} as a standby, or stop {0}", agree(idle.len(), "it", "them")), None);
+        Some(match assigned.len() < members.len() {
+            true => finding.step(
+                "add partitions, which changes the partition of each key",
+                Command::SetPartitions(topic.clone(), members.len()),
+            ),
+            false => finding.detail("The assignor spreads each topic separately; another one would use all members."),
+        })
+    }
+}
+
+/// Returns the sentence about a group without problems.
+pub(super) fn describe_healthy(group: &GroupDescription) -> String {
+    let (name, members) = (&group.name, count(group.members.len(), "member"));
+    let waiting: Vec<_> = group.partitions.iter().filter(|it| has_backlog(it)).collect();
+    match () {
+        () if group.partitions.iter().all(|it| it.lag.is_none()) => {
+            format!("Group {name} has {members} and no committed offsets.")
+        }
+        () if waiting.is_empty() => format!("Group {name} is healthy: it has {members} and no lag."),
+        () => format!("Group {name} is healthy: it has {members} and a lag of {}.", backlog(&waiting)),
+    }
+}

@@ -1,0 +1,358 @@
+//! The rules for nodes and for the controller quorum.
+
+use engine::limits::disk_full_threshold;
+
+use super::command::{Command, Subject};
+use super::facts::{Controller, Facts, NodeFacts, NodeState};
+use super::finding::{Cause, Finding};
+use super::partitions::{self, Partition};
+use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
+use crate::admin::metadata::TopicPartition;
+use crate::admin::units::{count, number, size};
+
+/// A disk is nearly full if less than this percentage is free.
+const NEARLY_FULL_PERCENT: i64 = 10;
+/// A disk may be full if its free space is less than this multiple of the space that a broker keeps for itself.
+const FULL_RESERVES: i64 = 4;
+
+/// The unhealthy partitions among some, each counted under its worst condition.
+#[derive(Default)]
+pub(super) struct Impact<'f> {
+    offline: Vec<&'f TopicPartition>,
+    below_min_isr: Vec<&'f TopicPartition>,
+    under_replicated: Vec<&'f TopicPartition>,
+}
+
+impl<'f> Impact<'f> {
+    pub(super) fn of(partitions: impl Iterator<Item = Partition<'f>>) -> Impact<'f> {
+        let mut impact = Impact::default();
+        for it in partitions {
+            match () {
+                () if it.is_offline() => impact.offline.push(it.id),
+                () if it.state.is_below_min_isr() => impact.below_min_isr.push(it.id),
+                () if !it.state.out_of_sync().is_empty() => impact.under_replicated.push(it.id),
+                () => {}
+            }
+        }
+        impact
+    }
+
+    /// Returns clauses such as `2 partitions are offline`.
+    pub(super) fn clauses(&self) -> Vec<String> {
+        let conditions = [
+            (&self.offline, "offline"),
+            (&self.below_min_isr, "below min ISR"),
+            (&self.under_replicated, "under-replicated"),
+        ];
+        let affected = conditions.into_iter().filter(|(partitions, _)| !partitions.is_empty());
+        affected
+            .map(|(partitions, condition)| format!("{} {condition}", count_is(partitions.len(), "partition")))
+            .collect()
+    }
+
+    /// Returns sentences that name the partitions which fail requests.
+    fn details(&self) -> Vec<String> {
+        let named = [("Offline", &self.offline), ("Refusing acks=all", &self.below_min_isr)];
+        named
+            .into_iter()
+            .filter(|(_, ids)| !ids.is_empty())
+            .map(|(label, ids)| format!("{label}: {}.", join(ids)))
+            .collect()
+    }
+}
+
+pub(super) fn no_quorum(facts: &Facts) -> Option<Finding> {
+    (facts.controller == Controller::Missing).then(|| {
+        let down: Vec<i32> = facts.nodes.keys().copied().filter(|id| facts.state(*id) == NodeState::Down).collect();
+        let finding = Finding::new(Cause::NoQuorum, "The cluster has no active controller: no majority of the voters is in contact.".to_owned());
+        let finding = match down.len() {
+            0 => finding
+                .detail("All brokers respond to this client, so dedicated controllers are down or the nodes cannot reach each other.")
+                .step("start the controllers, and check the network between their --controllers addresses", Command::WaitUntilHealthy),
+            amount => finding
+                .detail(format!("{} {} not respond.", capitalized(&nodes(&down)), agree(amount, "does", "do")))
+                .step(format!("start {}, and any dedicated controller that is down", nodes(&down)), Command::WaitUntilHealthy),
+        };
+        finding
+            .detail("No leader can be elected, and no ISR, topic or config can change.")
+            .step("if a majority of the voters is permanently lost, follow \"Lost quorum\" in the recovery guide", None)
+    })
+}
+
+/// Returns the findings about node `id`. `facts` has at least the partitions with a replica on it.
+pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
+    let Some(state) = facts.nodes.get(&id) else { return vec![unknown(facts, id)] };
+    let own = partitions::all(facts).filter(|it| it.state.replicas.contains(&id)).collect();
+    let node = Node { facts, id, state, partitions: own };
+    let findings = [node.liveness(), node.vote(), node.stalled_cores(), node.catching_up(), node.drain()];
+    findings.into_iter().flatten().chain(node.disks()).collect()
+}
+
+fn unknown(facts: &Facts, id: i32) -> Finding {
+    if facts.balance.as_ref().is_some_and(|it| it.decommissioned.contains(&id)) {
+        return Finding::new(
+            Cause::NodeDecommissioned,
+            format!("Node {id} was decommissioned, and is no longer in this cluster."),
+        )
+        .step("to use the id again for a node with empty data directories, release it", Command::Undrain(id));
+    }
+    let known: Vec<i32> = facts.nodes.keys().copied().collect();
+    Finding::new(Cause::UnknownNode, format!("Node {id} is not in this cluster."))
+        .detail(format!("The cluster has {}.", nodes(&known)))
+        .detail("A node joins by itself once it reaches the nodes in its --controllers.")
+        .step(format!("if node {id} is running, check its --node-id, its --controllers and its log"), Command::Status)
+}
+
+/// Returns the finding that the load of the cluster is uneven, in the words of the balancer.
+pub(super) fn cluster_skew(facts: &Facts) -> Option<Finding> {
+    let balance = facts.balance.as_ref().filter(|it| it.is_skewed && it.running.is_empty())?;
+    let finding = Finding::new(Cause::Skewed, "The load is spread unevenly over the nodes.".to_owned());
+    Some(with_rebalance(facts, finding.details(balance.findings.iter().cloned())))
+}
+
+/// Returns the finding that node `id` has too much or too little load, in the words of the balancer.
+pub(super) fn skew(facts: &Facts, id: i32) -> Option<Finding> {
+    let balance = facts.balance.as_ref().filter(|it| it.running.is_empty())?;
+    let sentence = balance.findings.iter().find(|it| it.starts_with(&format!("Node {id} ")))?;
+    let finding = match facts.load(id)?.replicas {
+        0 => {
+            let others = count(balance.nodes.iter().map(|it| it.replicas).sum::<u64>(), "replica");
+            Finding::new(Cause::NodeEmpty, format!("Node {id} is empty, while the other nodes store {others}."))
+        }
+        _ => Finding::new(Cause::Skewed, format!("Node {id} has more or less than its share of the load."))
+            .detail(sentence),
+    };
+    Some(with_rebalance(facts, finding))
+}
+
+fn with_rebalance(facts: &Facts, finding: Finding) -> Finding {
+    let balancer = facts.balance.as_ref().filter(|it| it.is_automatic).map(|it| match &it.paused {
+        Some(reason) => format!("The automatic balancer is paused: {}.", reason.trim_end_matches('.')),
+        None => "The automatic balancer will correct this.".to_owned(),
+    });
+    finding
+        .detail(
+            balancer.unwrap_or_else(|| "No data moves unless you ask for it or set auto.balancer.enable.".to_owned()),
+        )
+        .step("review and start a rebalance", Command::Rebalance)
+}
+
+struct Node<'f> {
+    facts: &'f Facts,
+    id: i32,
+    state: &'f NodeFacts,
+    /// The partitions with a replica on the node.
+    partitions: Vec<Partition<'f>>,
+}
+
+impl Node<'_> {
+    fn liveness(&self) -> Option<Finding> {
+        let Node { facts, id, state, .. } = *self;
+        let impact = Impact::of(self.partitions.iter().copied());
+        let effect =
+            Some(join(impact.clauses())).filter(|it| !it.is_empty()).map_or(String::new(), |it| format!(": {it}"));
+        let address = state.address.as_deref().unwrap_or_default();
+        let silence = state.silent_ms.map(|ms| format!("It last reached the controller {} ago.", millis(ms)));
+        match facts.state(id) {
+            NodeState::Up => None,
+            NodeState::Unreachable => Some(
+                Finding::new(Cause::NodeUnreachable, format!("Node {id} does not respond at {address}."))
+                    .detail("The cluster considers it up, so clients are sent to that address.")
+                    .step(
+                        "check the node's --advertise address, and the network and TLS settings from here",
+                        Command::Status,
+                    ),
+            ),
+            NodeState::Fenced => Some(
+                Finding::new(
+                    Cause::NodeFenced,
+                    format!("Node {id} is running, but the controller has fenced it{effect}."),
+                )
+                .details(silence.filter(|_| !state.is_heard))
+                .detail("It is starting or stopping, its disk hangs, or it cannot reach the controller.")
+                .details(impact.details())
+                .step(
+                    "read the node's log, and check its disk and its connection to the controllers",
+                    Command::WaitUntilHealthy,
+                ),
+            ),
+            NodeState::Down => {
+                let finding = Finding::new(Cause::NodeDown, format!("Node {id} is down{effect}."))
+                    .details(silence)
+                    .details(impact.details())
+                    .details(self.quorum_risk());
+                Some(self.with_restart(finding, !impact.offline.is_empty()))
+            }
+        }
+    }
+
+    fn with_restart(&self, finding: Finding, has_offline_partitions: bool) -> Finding {
+        let Node { facts, id, .. } = *self;
+        if facts.decommission_of(id).is_some() && !has_offline_partitions {
+            return finding.step("wait for its decommission", Command::WaitForMoves);
+        }
+        let finding =
+            finding.step(format!("start node {id}, and wait until it has caught up"), Command::WaitUntilHealthy);
+        let max_replicas = self.partitions.iter().map(|it| it.state.replicas.len() - it.state.adding.len()).max();
+        match self.partitions.iter().find(|it| it.is_offline()) {
+            _ if facts.controller == Controller::Missing => finding,
+            Some(offline) => finding.step(
+                "if it is permanently lost, decide on each offline partition",
+                Command::Explain(Subject::Partition(offline.id.clone())),
+            ),
+            None if max_replicas.unwrap_or(0) <= facts.live_brokers().len() => {
+                finding.step("if it is permanently lost, remove it from the cluster", Command::Decommission(id))
+            }
+            None => finding.step("if its disk is lost, start it with an empty one; it copies its replicas again", None),
+        }
+    }
+
+    /// Returns a sentence if this node's vote is missing and the quorum cannot lose another.
+    fn quorum_risk(&self) -> Option<String> {
+        let voters = || self.facts.nodes.iter().filter(|(_, node)| node.is_voter);
+        let (all, working) = (voters().count(), voters().filter(|(id, _)| can_vote(self.facts, **id)).count());
+        (self.state.is_voter && 2 * working.saturating_sub(1) <= all).then(|| {
+            format!(
+                "Only {working} of the {all} voters {}, so one more failure stops the controller quorum.",
+                agree(working, "works", "work")
+            )
+        })
+    }
+
+    fn vote(&self) -> Option<Finding> {
+        let id = self.id;
+        self.state.has_lost_vote.then(|| {
+            Finding::new(
+                Cause::VoteLost,
+                format!("Node {id} has no vote in the controller quorum, because its disk was replaced."),
+            )
+            .detail("A vote belongs to a disk, since an empty disk has forgotten what the node acknowledged.")
+            .details(self.quorum_risk())
+            .step("give the vote to the new disk", Command::ReplaceDisk(id))
+        })
+    }
+
+    fn stalled_cores(&self) -> Option<Finding> {
+        let (id, cores) = (self.id, &self.state.stalled_cores);
+        (!cores.is_empty()).then(|| {
+            let subject = format!("{} {}", agree(cores.len(), "Core", "Cores"), join(cores));
+            Finding::new(
+                Cause::CoreStalled,
+                format!("{subject} of node {id} {} not respond.", agree(cores.len(), "does", "do")),
+            )
+            .detail("Requests for the partitions and connections of a stalled core wait.")
+            .step(
+                "check the node's CPU quota and its log; if the stall lasts, restart the node",
+                Command::WaitUntilOkToStop(vec![id]),
+            )
+        })
+    }
+
+    fn catching_up(&self) -> Option<Finding> {
+        let Node { facts, id, .. } = *self;
+        let behind: Vec<_> =
+            self.partitions.iter().filter(|it| !it.is_offline() && it.state.out_of_sync().contains(&id)).collect();
+        if behind.is_empty()
+            || !matches!(facts.state(id), NodeState::Up | NodeState::Unreachable)
+            || self.state.rejects_writes
+        {
+            return None;
+        }
+        let summary = format!("Node {id} is catching up: {} out of sync.", count_is(behind.len(), "replica"));
+        let backlogs = || behind.iter().filter_map(|it| it.backlog(id));
+        let (left, gained): (i64, i64) = (backlogs().map(|it| it.0).sum(), backlogs().filter_map(|it| it.1).sum());
+        let throttle = behind.iter().find_map(|it| Some((it.id, it.state.logs.get(&id)?.throttle?)));
+        let outlook = match throttle {
+            Some((_, rate)) => format!(", with a throttle of {}/s", size(rate)),
+            None if gained > 0 => {
+                format!(", which takes {}", about(left as f64 / gained as f64 * facts.observed.as_secs_f64()))
+            }
+            None if backlogs().any(|it| it.1.is_some()) => ", and that amount is not falling".to_owned(),
+            None => String::new(),
+        };
+        let finding = Finding::new(Cause::NodeCatchingUp, summary)
+            .details((left > 0).then(|| format!("It has {} left to copy{outlook}.", size(left))))
+            .detail(format!("Out of sync: {}.", join(behind.iter().map(|it| it.id))))
+            .step("wait, and stop no other node until then", Command::WaitUntilHealthy);
+        Some(match throttle {
+            Some((partition, _)) => {
+                finding.step("remove the throttle", Command::RemoveThrottle(partition.topic.clone()))
+            }
+            None => finding,
+        })
+    }
+
+    fn drain(&self) -> Option<Finding> {
+        let Node { facts, id, .. } = *self;
+        if let Some(it) = facts.decommission_of(id) {
+            let time =
+                it.seconds_left.map_or(String::new(), |seconds| format!(", with {} to go", about(seconds as f64)));
+            let (done, total) = (number(it.moves_done), count(it.moves_total, "move"));
+            let finding = Finding::new(Cause::NodeDecommissioning, format!("Node {id} is being decommissioned."))
+                .detail(format!(
+                    "It has finished {done} of {total} and copied {} of {}{time}.",
+                    size(it.bytes_done),
+                    size(it.bytes_total)
+                ))
+                .details(it.reason.clone())
+                .step("wait for the operation", Command::WaitForMoves);
+            return Some(finding.step("keep the node", Command::CancelMoves));
+        }
+        facts.is_drained(id).then(|| {
+            let led: Vec<_> = self.partitions.iter().filter(|it| it.state.leader == Some(id)).map(|it| it.id).collect();
+            Finding::new(
+                Cause::NodeDrained,
+                format!("Node {id} is drained: it gives up its leaderships and gets no new replicas."),
+            )
+            .details(
+                (!led.is_empty())
+                    .then(|| format!("It still leads {}, where no other replica has taken over.", join(&led))),
+            )
+            .step("when its maintenance is over, put it back to work", Command::Undrain(id))
+        })
+    }
+
+    fn disks(&self) -> Vec<Finding> {
+        let (id, dirs) = (self.id, &self.state.dirs);
+        let free_space = "delete topics or records, shorten the retention, or enlarge the disk";
+        let offline = dirs.iter().filter(|dir| dir.is_offline).map(|dir| {
+            Finding::new(Cause::DirectoryOffline, format!("The directory {} of node {id} is offline.", dir.path))
+                .detail("The broker has stopped using it after an I/O error, so its replicas are unavailable.")
+                .step(
+                    "read the node's log, repair or replace the disk, and restart the node",
+                    Command::WaitUntilOkToStop(vec![id]),
+                )
+        });
+        let with_less_than = |limit: fn(i64) -> i64| -> Vec<String> {
+            let measured = dirs.iter().filter_map(|dir| Some((&dir.path, dir.space?)));
+            let short = measured.filter(|(_, (free, total))| *free < limit(*total));
+            short.map(|(path, (free, total))| format!("{path} has {} free of {}.", size(free), size(total))).collect()
+        };
+        let full = with_less_than(|total| FULL_RESERVES * disk_full_threshold(total as u64) as i64);
+        let nearly_full = with_less_than(|total| total / 100 * NEARLY_FULL_PERCENT);
+        let finding = match self.state.rejects_writes {
+            true if full.is_empty() => Some(
+                Finding::new(Cause::DiskFull, format!("Node {id} refuses all writes."))
+                    .detail("Its file systems have free space, so it has reached --max-disk or its disk is failing.")
+                    .step("read the node's log; delete topics or records, or raise --max-disk", Command::ListTopics),
+            ),
+            true => Some(
+                Finding::new(Cause::DiskFull, format!("Node {id} refuses all writes, because its disk is full."))
+                    .details(full)
+                    .step(free_space, Command::ListTopics),
+            ),
+            false => (!nearly_full.is_empty()).then(|| {
+                Finding::new(Cause::DiskNearlyFull, format!("A disk of node {id} is nearly full."))
+                    .details(nearly_full)
+                    .step(free_space, Command::ListTopics)
+            }),
+        };
+        offline.chain(finding).collect()
+    }
+}
+
+/// Returns true if node `id` is a voter that takes part in the quorum.
+pub(super) fn can_vote(facts: &Facts, id: i32) -> bool {
+    let is_voting = facts.nodes.get(&id).is_some_and(|it| it.is_voter && it.is_heard && !it.has_lost_vote);
+    is_voting && facts.state(id) != NodeState::Down
+}

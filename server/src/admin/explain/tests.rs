@@ -1,0 +1,218 @@
+//! Tests the rules whose situations are too brief or too large to stage on real brokers. The others are staged in
+//! `server/tests/process/explain.rs`.
+
+use std::time::Duration;
+
+use super::command::{Command, Subject};
+use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, NodeFacts, PartitionFacts};
+use super::finding::{Cause, Explanation};
+use super::{diagnosis, stopping};
+use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition};
+use crate::admin::metadata::TopicPartition;
+
+fn id(partition: i32) -> TopicPartition {
+    TopicPartition::new("orders", partition)
+}
+
+/// Returns a healthy cluster of three voters, in which every partition is on all nodes and led by node 0.
+fn cluster(partitions: i32) -> Facts {
+    let node = || NodeFacts {
+        address: Some("a:1".into()),
+        is_reachable: true,
+        is_heard: true,
+        is_voter: true,
+        ..NodeFacts::default()
+    };
+    let (replicas, second) = (|| vec![0, 1, 2], Duration::from_secs(1));
+    let partition = || PartitionFacts {
+        leader: Some(0),
+        replicas: replicas(),
+        isr: replicas(),
+        min_isr: Some(2),
+        ..PartitionFacts::default()
+    };
+    Facts {
+        controller: Controller::Active,
+        nodes: (0..3).map(|id| (id, node())).collect(),
+        partitions: (0..partitions).map(|index| (id(index), partition())).collect(),
+        observed: second,
+        commit_interval: second,
+        ..Facts::default()
+    }
+}
+
+fn node(facts: &mut Facts, id: i32) -> &mut NodeFacts {
+    facts.nodes.get_mut(&id).unwrap()
+}
+
+fn first(facts: &mut Facts) -> &mut PartitionFacts {
+    facts.partitions.get_mut(&id(0)).unwrap()
+}
+
+fn causes(explanation: &Explanation) -> Vec<Cause> {
+    explanation.findings.iter().map(|it| it.cause).collect()
+}
+
+fn of_partition(facts: &Facts) -> Explanation {
+    diagnosis::diagnose(facts, &Subject::Partition(id(0)))
+}
+
+#[test]
+fn one_fault_gives_one_finding_however_many_partitions_it_affects() {
+    let mut facts = cluster(20_000);
+    facts.partitions.values_mut().for_each(|it| it.leader = Some(1));
+    let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
+    let [finding] = &explanation.findings[..] else { panic!("{:?}", causes(&explanation)) };
+    assert_eq!((finding.partition_count, finding.partitions.len(), explanation.healthy), (20_000, 100, true));
+    assert!(finding.details[1].ends_with("orders-1, orders-2, orders-3, orders-4 and 19,995 more."), "{finding:?}");
+    assert_eq!(finding.next[0].command, Some(Command::ElectPreferred(None)));
+}
+
+#[test]
+fn the_state_of_a_node_combines_the_views_of_the_client_and_the_controller() {
+    for (is_fenced, is_reachable, is_heard, cause) in [
+        (false, false, true, Cause::NodeUnreachable),
+        (false, false, false, Cause::NodeDown),
+        (true, true, false, Cause::NodeFenced),
+        (true, false, true, Cause::NodeDown),
+    ] {
+        let mut facts = cluster(0);
+        *node(&mut facts, 1) =
+            NodeFacts { address: Some("a:1".into()), is_fenced, is_reachable, is_heard, ..NodeFacts::default() };
+        assert_eq!(causes(&diagnosis::diagnose(&facts, &Subject::Node(1))), [cause]);
+    }
+}
+
+#[test]
+fn stale_metadata_does_not_hide_a_dead_replica() {
+    let mut facts = Facts { controller: Controller::Missing, ..cluster(1) };
+    facts.nodes.values_mut().for_each(|node| node.is_heard = false);
+    node(&mut facts, 1).is_reachable = false;
+    assert_eq!(causes(&of_partition(&facts)), [Cause::NoQuorum, Cause::IsrCannotShrink]);
+    node(&mut facts, 0).is_reachable = false;
+    assert_eq!(causes(&of_partition(&facts)), [Cause::NoQuorum, Cause::LeaderDown]);
+}
+
+#[test]
+fn an_unclean_election_is_not_suggested_while_a_complete_replica_runs() {
+    let mut facts = cluster(1);
+    (node(&mut facts, 0).is_fenced, node(&mut facts, 0).is_reachable) = (true, false);
+    for (electable, cause) in [(vec![0, 1], Cause::NoLeader), (vec![0], Cause::LastInSyncReplicaDown)] {
+        *first(&mut facts) =
+            PartitionFacts { replicas: vec![0, 1], electable: Some(electable), ..PartitionFacts::default() };
+        let finding = &of_partition(&facts).findings[0];
+        let is_suggested = finding.next.iter().any(|step| step.command == Some(Command::ElectUnclean(id(0))));
+        assert_eq!((finding.cause, is_suggested), (cause, cause != Cause::NoLeader));
+    }
+}
+
+#[test]
+fn the_time_to_catch_up_follows_from_how_fast_the_gap_closes() {
+    let log =
+        |earlier, size_bytes| LogFacts { size_bytes, earlier_size_bytes: Some(earlier), offset_lag: 7, throttle: None };
+    for (leader, follower, outlook, cause) in [
+        (log(1_000, 1_100), log(500, 700), "7 records (400 B) left, about 4 s.", Cause::Moving),
+        (log(1_000, 1_300), log(500, 700), "but producers write faster than it copies.", Cause::Moving),
+        (log(1_000, 1_000), log(500, 500), "but it copied nothing in the last 1 s.", Cause::MoveStuck),
+    ] {
+        let mut facts = cluster(1);
+        let partition = first(&mut facts);
+        (partition.isr, partition.adding, partition.logs) = (vec![0, 1], vec![2], [(0, leader), (2, follower)].into());
+        let finding = &of_partition(&facts).findings[0];
+        assert!(finding.cause == cause && finding.details[0].ends_with(outlook), "{finding:?}");
+    }
+}
+
+#[test]
+fn directories_are_offline_nearly_full_or_full() {
+    let dir = |is_offline, free_gib: i64| DirFacts {
+        path: "/d".into(),
+        is_offline,
+        space: Some((free_gib << 30, 100 << 30)),
+    };
+    for (dir, rejects_writes, summary) in [
+        (dir(true, 50), false, "The directory /d of node 1 is offline."),
+        (dir(false, 9), false, "A disk of node 1 is nearly full."),
+        (dir(false, 9), true, "Node 1 refuses all writes."),
+        (dir(false, 0), true, "Node 1 refuses all writes, because its disk is full."),
+    ] {
+        let mut facts = cluster(1);
+        (node(&mut facts, 1).dirs, node(&mut facts, 1).rejects_writes) = (vec![dir], rejects_writes);
+        assert_eq!(diagnosis::diagnose(&facts, &Subject::Node(1)).findings[0].summary, summary);
+    }
+}
+
+#[test]
+fn only_nodes_that_are_known_to_be_up_count_as_survivors() {
+    let mut facts = cluster(1);
+    assert!(stopping::check(&facts, &[1]).healthy);
+    assert_eq!(causes(&stopping::check(&facts, &[1, 2])), [Cause::WouldLoseQuorum, Cause::WouldFallBelowMinIsr]);
+    // Node 2 has just died. It is still in the ISR, and the controller has heard from it recently.
+    node(&mut facts, 2).is_reachable = false;
+    assert_eq!(causes(&stopping::check(&facts, &[1])), [Cause::WouldLoseQuorum, Cause::WouldFallBelowMinIsr]);
+    assert!(stopping::check(&facts, &[2]).healthy);
+}
+
+/// Returns a group with one member and partition, as Apache Kafka describes it: without an age or a trend.
+fn kafka_group(state: &str, committed: i64, end: i64) -> GroupDescription {
+    let mut partition = GroupPartition::default();
+    (partition.topic, partition.member) = ("orders".into(), Some("m".into()));
+    (partition.committed, partition.end, partition.lag) = (Some(committed), Some(end), Some(end - committed));
+    let assignment = [("orders".to_owned(), vec![0])].into();
+    GroupDescription {
+        name: "billing".into(),
+        kind: GroupKind::Classic,
+        state: state.into(),
+        coordinator: 0,
+        protocol_type: "consumer".into(),
+        assignor: "range".into(),
+        members: vec![GroupMember {
+            id: "m".into(),
+            instance_id: None,
+            client_id: "app".into(),
+            host: "h".into(),
+            assignment,
+        }],
+        partitions: vec![partition],
+        lag: None,
+        age_ms: None,
+        trend: None,
+        error: None,
+    }
+}
+
+#[test]
+fn groups_are_judged_by_two_descriptions() {
+    let stable = |committed, end| kafka_group("Stable", committed, end);
+    for (earlier, current, expected) in [
+        // The lag of a consumer that keeps up varies, and a transaction marker leaves a lag of 1.
+        (stable(1_000, 1_100), stable(1_200, 2_100), &[][..]),
+        (stable(99, 100), stable(99, 100), &[]),
+        (stable(0, 5_000), stable(0, 5_100), &[Cause::MemberStuck]),
+        (stable(0, 5_000), stable(10, 5_100), &[Cause::LagRising]),
+        (stable(0, 5_000), stable(100, 5_100), &[Cause::LagSteady]),
+        (stable(0, 5_000), stable(900, 5_100), &[Cause::LagFalling]),
+        (stable(0, 5_000), kafka_group("Reconciling", 0, 5_000), &[Cause::Rebalancing]),
+        (kafka_group("Reconciling", 9, 9), stable(9, 9), &[]),
+    ] {
+        let groups = vec![GroupFacts { name: "billing".into(), current: Ok(current), earlier: Some(earlier) }];
+        let facts = Facts { groups, ..cluster(1) };
+        assert_eq!(
+            causes(&diagnosis::diagnose(&facts, &Subject::Group("billing".into()))),
+            expected,
+            "{:?}",
+            facts.groups
+        );
+    }
+}
+
+#[test]
+fn every_cause_is_documented() {
+    let (source, page) = (include_str!("finding.rs"), include_str!("../../../docs/troubleshooting.md"));
+    let variants = source.split("enum Cause {").nth(1).unwrap().split('}').next().unwrap().split_whitespace();
+    for variant in variants.map(|it| it.trim_end_matches(',')) {
+        let code: String =
+            variant.chars().flat_map(|c| c.is_uppercase().then_some('_').into_iter().chain(c.to_lowercase())).collect();
+        assert!(page.contains(&format!("`{}`", &code[1..])), "troubleshooting.md does not describe {}", &code[1..]);
+    }
+}

@@ -1,0 +1,68 @@
+//! The handler of CorelogDiagnostics, through which `corelog bundle` reads a broker's metrics and recent log lines.
+
+use std::rc::Rc;
+
+use engine::protocol::messages::corelog_diagnostics::{CorelogDiagnosticsRequest, CorelogDiagnosticsResponse};
+use engine::protocol::{ApiError, ErrorCode};
+use serde::{Deserialize, Serialize};
+
+use super::cluster::authorize_cluster;
+use super::{error_fields, exclusive_response_permit};
+use crate::broker::Broker;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::authorizer::Operation;
+use crate::{http, logging};
+
+/// The longest request body that is parsed.
+const MAX_BODY_BYTES: usize = 1 << 10;
+
+/// The request body. The response body is one JSON string.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiagnosticsRequest {
+    /// The page `/metrics`, also if the broker has no metrics port.
+    Metrics,
+    /// The most recent log lines of the levels INFO and above.
+    Log,
+}
+
+/// Returns the requested text. It names topics, groups and users regardless of their ACLs, so the client needs Alter on
+/// the cluster, with which it could grant itself any ACL.
+///
+/// # Errors
+/// If the request is malformed.
+pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CorelogDiagnosticsRequest<'_> = context.decode()?;
+    let request = authorize_cluster(broker, context, Operation::Alter).and_then(|()| parse(&request.body));
+    let _permit = if request.is_ok() { Some(exclusive_response_permit(broker).await) } else { None };
+    let result = match request {
+        Ok(request) => render(broker, request).await,
+        Err(rejected) => Err(rejected),
+    };
+    let (error_code, error_message) = error_fields(&result);
+    let body = result.as_deref().unwrap_or_default().into();
+    context.respond(&CorelogDiagnosticsResponse { error_code, error_message, body })
+}
+
+fn parse(body: &[u8]) -> Result<DiagnosticsRequest, ApiError> {
+    let parsed =
+        Some(body).filter(|body| body.len() <= MAX_BODY_BYTES).and_then(|body| serde_json::from_slice(body).ok());
+    parsed.ok_or_else(|| {
+        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
+    })
+}
+
+/// Builds the response body on a separate thread, since the metrics of a large node take too long for a core.
+async fn render(broker: &Broker, request: DiagnosticsRequest) -> Result<Vec<u8>, ApiError> {
+    let config = broker.config.clone();
+    let rendered = broker.io().spawn_blocking(move || {
+        let text = match request {
+            DiagnosticsRequest::Metrics => http::metrics_text(&config),
+            DiagnosticsRequest::Log => logging::recent_lines(),
+        };
+        serde_json::to_vec(&text).expect("a string is serializable as JSON")
+    });
+    rendered
+        .await
+        .map_err(|error| ApiError::new(ErrorCode::UnknownServerError, format!("Cannot start a thread: {error}.")))
+}

@@ -18,6 +18,7 @@ use crate::metadata::records;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 mod min_isr;
+mod operations;
 mod placement;
 
 /// A controller whose records take effect at once.

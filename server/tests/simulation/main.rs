@@ -125,6 +125,13 @@ const MOVING_COORDINATORS: WorkloadSpec = WorkloadSpec {
     corrupts_disk: false,
 };
 
+/// Drains, decommissions, rebalances and changes of the replica count on five brokers.
+const OPERATIONS: WorkloadSpec = WorkloadSpec {
+    test: "operations_finish_and_keep_records",
+    run_seed: replicated::operations::run_seed,
+    ..MOVING_COORDINATORS
+};
+
 /// Three brokers with tiered storage and a faulty store.
 const TIERED: WorkloadSpec = WorkloadSpec {
     test: "tiered_records_survive_store_faults",
@@ -253,6 +260,11 @@ mod cluster_seeds {
     #[test]
     fn three_brokers_keep_transactions_and_offsets() {
         check_workload(MOVING_COORDINATORS, 12);
+    }
+
+    #[test]
+    fn operations_finish_and_keep_records() {
+        check_workload(OPERATIONS, 6);
     }
 
     #[test]

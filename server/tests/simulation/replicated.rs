@@ -13,6 +13,7 @@ mod known;
 mod lag;
 mod load;
 mod nemesis;
+pub(crate) mod operations;
 mod rolling;
 mod router;
 mod scenarios;

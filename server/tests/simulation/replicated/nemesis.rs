@@ -140,7 +140,7 @@ impl<'a> Nemesis<'a> {
 
     pub(super) fn start_all(&mut self) {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
-            // Only disk errors may stop a broker. Any other cause would recur after a restart.
+            // Only disk errors and a decommission may stop a broker. Any other cause would recur after a restart.
             let is_disk_error = |reason: &&String| {
                 reason.contains("os error")
                     || reason.contains("disk")
@@ -150,7 +150,7 @@ impl<'a> Nemesis<'a> {
             };
             let (id, failures) = (broker.node_id, broker.take_failures());
             assert_eq!(
-                failures.iter().find(|reason| !is_disk_error(reason)),
+                failures.iter().find(|reason| !is_disk_error(reason) && !reason.contains("was decommissioned")),
                 None,
                 "broker {id}, after {:?}",
                 self.tally

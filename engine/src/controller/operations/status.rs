@@ -21,19 +21,17 @@ pub(crate) struct Note {
 pub(crate) type Notes = BTreeMap<u64, Note>;
 
 impl View<'_> {
-    /// Returns the part of a move's bytes that has been copied. A partition that grows does not raise the total.
+    /// Returns a move's bytes less those that its new replicas still miss. Records that arrive during the move thus do
+    /// not count, as for the throttle.
     fn copied_bytes(&self, id: PartitionId, it: &ActiveMove) -> u64 {
-        let Some(state) = self.image.partition(id.topic_id, id.partition).filter(|state| !state.adding.is_empty())
-        else {
-            return it.bytes;
+        let state = &self.image.topics[&id.topic_id].partitions[id.partition as usize];
+        let bytes = self.loads.partition_bytes(id, state);
+        let missing = |broker: &i32| match self.loads.replica_bytes(*broker, id) {
+            // The reports may be missing, as after a failover.
+            0 => it.bytes / state.adding.len() as u64,
+            copied => bytes.saturating_sub(copied),
         };
-        let bytes = self.loads.partition_bytes(id, state).max(1);
-        let fraction = |broker: &i32| match state.isr.contains(broker) {
-            true => 1.0,
-            false => self.loads.replica_bytes(*broker, id).min(bytes) as f64 / bytes as f64,
-        };
-        ((it.bytes as f64 * state.adding.iter().map(fraction).sum::<f64>() / state.adding.len() as f64) as u64)
-            .min(it.bytes)
+        it.bytes.saturating_sub(state.adding.iter().filter(|broker| !state.isr.contains(broker)).map(missing).sum())
     }
 
     /// Returns the moves in progress, each with its copied bytes.

@@ -409,7 +409,7 @@ fn the_replica_count_changes_in_bounded_waves() {
         assert!(
             it.states()
                 .iter()
-                .all(|state| state.isr.len() == replicas.into() && state.replicas.len() == state.isr.len())
+                .all(|state| state.isr.len() == usize::from(replicas) && state.replicas.len() == state.isr.len())
         );
     }
 }

@@ -18,7 +18,7 @@ use crate::cluster::{Broker, Cluster};
 use crate::rng::TestRng;
 
 /// A throttle at which copying one partition takes several seconds.
-const SLOW: Option<u64> = Some(10_000);
+const SLOW: Option<u64> = Some(40_000);
 
 struct Scenario<'a> {
     cluster: &'a Cluster,
@@ -26,7 +26,7 @@ struct Scenario<'a> {
 }
 
 /// Runs `test` on `count` brokers, and then checks every replica. The first three brokers are voters, and hold the two
-/// partitions of about 70 kB. The leaders are the brokers 1 and 2. A single broker runs in single-node mode.
+/// partitions, which grow by about 20 kB per second. The leaders are the brokers 1 and 2. A single broker runs in single-node mode.
 fn run(count: usize, test: impl FnOnce(&Scenario<'_>, &mut Nemesis<'_>)) {
     crate::init_logging();
     let mut rng = TestRng::new(1, 0);
@@ -42,9 +42,10 @@ fn run(count: usize, test: impl FnOnce(&Scenario<'_>, &mut Nemesis<'_>)) {
     cluster.world.run_for(ms(2_000));
     let scenario = Scenario { cluster: &cluster, clients: &clients };
     for (index, replicas) in [(0, &[1, 2, 3]), (1, &[2, 3, 1])].into_iter().filter(|_| count > 1) {
+        scenario.client(index).request_replicas(replicas.to_vec());
         scenario.client(index).move_to(replicas, 3);
-        (0..20).for_each(|_| scenario.client(index).produce(vec![(0, Some(19)); 20]));
     }
+    cluster.world.run_for(ms(3_000));
     test(&scenario, &mut nemesis);
     for broker in cluster.brokers() {
         scenario.request::<bool>(OperationsRequest::Undrain { node: broker.node_id }).unwrap();
@@ -134,7 +135,7 @@ fn a_decommission_survives_its_controller_and_keeps_the_node_out() {
         let node = controller % 3 + 1;
         let plan: Plan =
             it.request(OperationsRequest::Plan { goal: Goal::Decommission { node }, throttle: None }).unwrap();
-        assert!(plan.move_count == 2 && plan.bytes > 140_000 && plan.vote_goes_to == Some(4), "{plan:?}");
+        assert!(plan.move_count == 2 && plan.bytes > 100_000 && plan.vote_goes_to == Some(4), "{plan:?}");
         let id = it.start(Goal::Decommission { node }, SLOW);
         it.wait_until_copying(id);
         let gauge = |core: &std::sync::Arc<engine::stats::CoreStats>| core.replication.move_bytes_left.get();
@@ -208,7 +209,7 @@ fn a_rebalance_survives_its_controller_and_gives_up_on_a_dead_target() {
 
         nemesis.start_all();
         it.cluster.world.run_for(ms(3_000));
-        let id = it.start(Goal::Rebalance, SLOW);
+        let id = it.start(Goal::Rebalance, SLOW.map(|rate| 5 * rate));
         it.wait_until_copying(id);
         it.kill(it.controller());
         it.cluster.world.run_for(ms(1_000));
@@ -243,13 +244,9 @@ fn the_throttle_limits_the_backlog_but_not_the_producers() {
         let (world, backlog) = (&it.cluster.world, it.node(1).bytes);
         let goal = Goal::SetReplicas { topics: vec![Topic::Kept.name().to_owned()], replicas: 4 };
         let (id, began) = (it.start(goal, Some(RATE)), world.now());
-        while it.wait(id, |_| true).state != OperationState::Done {
-            (0..2).for_each(|index| it.client(index).produce(vec![(0, Some(19)); 20]));
-            world.run_for(ms(200));
-            assert!(world.now().since(began).as_secs() < 3 * backlog / RATE, "the move does not finish");
-        }
+        it.wait_until_done(id);
         let seconds = world.now().since(began).as_secs();
-        assert!(seconds > backlog / RATE * 2 / 3, "{backlog} bytes took only {seconds} s");
+        assert!((backlog * 2 / 3..backlog * 3 / 2).contains(&(seconds * RATE)), "{backlog} bytes took {seconds} s");
         assert!(it.node(4).bytes - backlog > seconds * RATE, "the producers wrote faster than the throttle");
     });
 }

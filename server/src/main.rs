@@ -261,6 +261,15 @@ fn exit_process(outcome: Result<(), run::FatalError>) {
             logging::finish(None);
             std::process::exit(0)
         }
+        // The node has no replicas left, and a service manager must not restart it.
+        Err(error) if error.to_string().contains(engine::quorum::member::DECOMMISSIONED) => {
+            static STOP: Once = Once::new();
+            STOP.call_once(|| {
+                tracing::info!("{error}");
+                logging::finish(None);
+                std::process::exit(0)
+            })
+        }
         // Every core sees the failure. The first one reports it and exits.
         Err(error) => ERROR_REPORTED.call_once(|| {
             logging::finish(Some(&with_period(&error.to_string())));

@@ -157,6 +157,12 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
+    /// Keeps the minimum ISR size from rising before the reassignment is complete. Needs `corelog.version` 5.
+    pub(super) fn keeping_min_isr(mut self) -> PartitionChange<'a> {
+        self.after.keeps_min_isr = true;
+        self
+    }
+
     /// Cancels the reassignment and drops the replicas that it was adding.
     pub(super) fn cancel_reassignment(mut self) -> PartitionChange<'a> {
         self.end_reassignment(&self.before.adding);
@@ -198,6 +204,7 @@ impl<'a> PartitionChange<'a> {
         if self.is_reassignment_done() {
             self.end_reassignment(&self.after.removing.clone());
         }
+        self.after.keeps_min_isr &= !self.after.adding.is_empty();
         self.after.elr = self.elr();
         let leader = self.after.leader;
         let may_lead = !self.image.is_fenced(leader) || has_pending_removal(self.image, &self.after);

@@ -41,6 +41,9 @@ pub struct PartitionState {
     pub unclean_epoch: i32,
     /// The previous leader while the partition has none, otherwise [`NO_LEADER`]. Informational only.
     pub last_known_leader: i32,
+    /// True if the replicas in `adding` do not raise the minimum ISR size, even where `min.insync.replicas` exceeds the
+    /// old replication factor. Operations set this. It is stored because older builds would compute a higher minimum.
+    pub keeps_min_isr: bool,
 }
 
 impl PartitionState {
@@ -72,6 +75,7 @@ impl PartitionState {
         removing: Vec::new(),
         unclean_epoch: NO_EPOCH,
         last_known_leader: NO_LEADER,
+        keeps_min_isr: false,
     };
 
     /// Returns the replicas that can be elected without data loss: the ISR members, then the ELR members.
@@ -96,10 +100,12 @@ impl PartitionState {
     ///
     /// If that config is unset, the minimum is 2 for a partition with three or more replicas, and 1 otherwise. Replicas
     /// that a reassignment is still adding do not count. If they did, growing from one replica to three would block
-    /// writes until a new replica had caught up.
+    /// writes until a new replica had caught up. A configured minimum is capped at the number of replicas; see
+    /// [`PartitionState::keeps_min_isr`].
     pub fn effective_min_isr(&self, min_insync_replicas: Option<usize>) -> usize {
-        let default = || default_min_isr(self.replicas.len().saturating_sub(self.adding.len()));
-        min_insync_replicas.unwrap_or_else(default).min(self.replicas.len())
+        let old_replicas = self.replicas.len().saturating_sub(self.adding.len());
+        let max = if self.keeps_min_isr { old_replicas } else { self.replicas.len() };
+        min_insync_replicas.unwrap_or_else(|| default_min_isr(old_replicas)).min(max)
     }
 }
 

@@ -313,7 +313,11 @@ kinds! {
 
 impl Kind {
     fn newest_version(self) -> u8 {
-        matches!(self, Kind::Partition | Kind::RegisterBroker).into()
+        match self {
+            Kind::Partition => 2,
+            Kind::RegisterBroker => 1,
+            _ => 0,
+        }
     }
 }
 
@@ -341,12 +345,16 @@ impl MetadataRecord {
         if self.version() >= 1 {
             self.encode_version_1(out);
         }
+        if let (2.., MetadataRecord::Partition { state, .. }) = (self.version(), self) {
+            out.put_u8(state.keeps_min_isr.into());
+        }
         let body = u32::try_from(out.len() - start - HEADER_BYTES).expect("a metadata record is smaller than 4 GiB");
         out[start + 3..start + HEADER_BYTES].copy_from_slice(&body.to_be_bytes());
     }
 
     fn version(&self) -> u8 {
         let needs_1 = match self {
+            MetadataRecord::Partition { state, .. } if state.keeps_min_isr => return 2,
             MetadataRecord::Partition { state, .. } => {
                 let PartitionState { elr, adding, removing, unclean_epoch, last_known_leader, .. } = state;
                 [elr, adding, removing].iter().any(|ids| !ids.is_empty())
@@ -598,7 +606,10 @@ impl MetadataRecord {
         }
         let mut body = bytes.split_to(length);
         let record = decode_body(known, &mut body);
-        let record = if version >= 1 { record.and_then(|record| record.with_version_1(&mut body)) } else { record };
+        let mut record = if version >= 1 { record.and_then(|record| record.with_version_1(&mut body)) } else { record };
+        if let (2.., Some(MetadataRecord::Partition { state, .. })) = (version, &mut record) {
+            state.keeps_min_isr = body.try_get_u8().map_err(|_| RecordError::Malformed { kind })? != 0;
+        }
         record.filter(|_| body.is_empty()).ok_or(RecordError::Malformed { kind })
     }
 
@@ -1171,7 +1182,9 @@ mod tests {
             ended_ms: 11,
             outcome: Some("replaced".to_owned()),
         };
+        let state = PartitionState { adding: vec![1], keeps_min_isr: true, ..PartitionState::new(vec![3, 1], vec![3]) };
         vec![
+            MetadataRecord::Partition { topic_id, partition: 2, state },
             operation(Goal::Drain { node: 1 }),
             operation(Goal::Decommission { node: 2 }),
             operation(Goal::Rebalance),

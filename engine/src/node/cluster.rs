@@ -37,7 +37,7 @@ use crate::metadata::features::local_node_info;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, min_isr};
 use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::member::{Member, MemberConfig, MemberEvent};
+use crate::quorum::member::{DECOMMISSIONED, Member, MemberConfig, MemberEvent};
 use crate::quorum::storage::metadata_log::MetadataLog;
 use crate::shard::Shard;
 
@@ -205,7 +205,10 @@ impl Core {
         self.io().spawn(Class::Foreground, async move {
             let error: io::Error =
                 run.await.expect_err("the controller quorum task exited without an error, but must run until it fails");
-            core.0.expelled.set(error.to_string());
+            match error.to_string() {
+                reason if reason == DECOMMISSIONED => core.0.expelled.set_without_logging(reason),
+                reason => core.0.expelled.set(reason),
+            }
         });
         self.0.member.replace(Some(member.clone()));
         let joined = self.unless_expelled(member.joined()).await?;

@@ -35,13 +35,18 @@ const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which a request for a load report is repeated, and the number of attempts.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_ATTEMPTS: usize = 4;
-/// The maximum number of clients' requests that wait for the driver.
+/// The maximum number of clients' requests of one kind that wait for the driver.
 const MAX_WAITING_REQUESTS: usize = 64;
+
+type RequestQueue = RefCell<VecDeque<(Requester, OperationsRequest)>>;
 
 /// The requests and load reports that have arrived for the driver, and its replies.
 #[derive(Default)]
 pub(super) struct DriverInbox {
-    requests: RefCell<VecDeque<(Requester, String)>>,
+    /// Each kind of request has its own queue, so that read-only clients cannot delay a cancellation.
+    listings: RequestQueue,
+    plans: RequestQueue,
+    changes: RequestQueue,
     replies: RefCell<Vec<(Requester, ControllerReply)>>,
     /// The latest report of each broker, with the number of the request that it answers.
     reports: RefCell<BTreeMap<i32, (u64, Rc<LoadReport>)>>,
@@ -52,13 +57,22 @@ pub(super) struct DriverInbox {
 
 impl DriverInbox {
     /// Queues a client's request, which is JSON.
-    pub(super) fn submit(&self, from: Requester, json: String) {
-        if self.requests.borrow().len() >= MAX_WAITING_REQUESTS {
-            let error =
-                ApiError::new(ErrorCode::RequestTimedOut, "The controller has too many such requests; try again.");
-            return self.replies.borrow_mut().push((from, ControllerReply::Operations(Err(error))));
+    pub(super) fn submit(&self, from: Requester, json: &str) {
+        let reject = |error, reason: &str| {
+            self.replies.borrow_mut().push((from, ControllerReply::Operations(Err(ApiError::new(error, reason)))));
+        };
+        let Ok(request) = serde_json::from_str::<OperationsRequest>(json) else {
+            return reject(ErrorCode::InvalidRequest, "The active controller does not know this request; upgrade it.");
+        };
+        let queue = match request {
+            OperationsRequest::List => &self.listings,
+            OperationsRequest::Balance | OperationsRequest::Plan { .. } => &self.plans,
+            _ => &self.changes,
+        };
+        if queue.borrow().len() >= MAX_WAITING_REQUESTS {
+            return reject(ErrorCode::RequestTimedOut, "The controller has too many such requests; try again.");
         }
-        self.requests.borrow_mut().push_back((from, json));
+        queue.borrow_mut().push_back((from, request));
         self.notify.notify();
     }
 
@@ -99,7 +113,9 @@ impl<'a> Driver<'a> {
 
     /// Never returns.
     pub(super) async fn run(&self) -> io::Result<()> {
-        or(or(self.serve_requests(), self.take_steps()), self.watch_load()).await;
+        let DriverInbox { listings, plans, changes, .. } = &self.member.driver;
+        let serve = or(self.serve(changes), or(self.serve(listings), self.serve(plans)));
+        or(serve, or(self.take_steps(), self.watch_load())).await;
         unreachable!("the tasks of the driver do not end")
     }
 
@@ -234,21 +250,18 @@ impl<'a> Driver<'a> {
         stats.move_bytes_left.set(left.bytes as i64);
     }
 
-    /// Answers clients' requests one at a time, which bounds the memory of their plans.
-    async fn serve_requests(&self) {
+    /// Answers the requests in `queue` one at a time, which bounds the memory of their plans.
+    async fn serve(&self, queue: &RequestQueue) {
         let inbox = &self.member.driver;
         loop {
-            let (from, json) = inbox.notify.wait_until(|| inbox.requests.borrow_mut().pop_front()).await;
-            let reply = ControllerReply::Operations(self.answer(&json).await);
+            let (from, request) = inbox.notify.wait_until(|| queue.borrow_mut().pop_front()).await;
+            let reply = ControllerReply::Operations(self.answer(request).await);
             inbox.replies.borrow_mut().push((from, reply));
             self.member.notify.notify();
         }
     }
 
-    async fn answer(&self, json: &str) -> Result<String, ApiError> {
-        let request: OperationsRequest = serde_json::from_str(json).map_err(|_| {
-            ApiError::new(ErrorCode::InvalidRequest, "The active controller does not know this request; upgrade it.")
-        })?;
+    async fn answer(&self, request: OperationsRequest) -> Result<String, ApiError> {
         if !self.member.is_active() {
             return Err(ApiError::new(ErrorCode::RequestTimedOut, "The active controller has changed; try again."));
         }

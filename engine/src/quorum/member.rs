@@ -53,6 +53,10 @@ const MAX_UNREAD_EVENTS: usize = 10_000;
 /// harmless, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
+/// The reason why the quorum member of a decommissioned node stops. It is no failure, so the process exits with status 0.
+pub const DECOMMISSIONED: &str = "this node was decommissioned and stops. Disable its service, then delete its data. To \
+                                  use its id again, run `corelog node undrain`";
+
 /// Configuration of a quorum member.
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
@@ -493,9 +497,9 @@ impl Member {
         let mut was_registered = false;
         loop {
             let (seen, image, is_registered) = (self.heartbeat_notify.generation(), self.image(), self.is_registered());
-            if was_registered && image.operations.is_decommissioned(broker) {
-                let reason = format!("node {broker} was decommissioned and stops; its data directory can be deleted");
-                return Err(io::Error::other(reason));
+            // A broker registers only once its metadata is current. An older image could miss an undrain.
+            if self.registration.borrow().is_some() && image.operations.is_decommissioned(broker) {
+                return Err(io::Error::other(DECOMMISSIONED));
             }
             if was_registered && !is_registered {
                 let reason = format!(

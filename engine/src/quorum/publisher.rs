@@ -156,7 +156,7 @@ impl Publisher {
         }
         it.requests.insert(forwarded.number, None);
         if let ControllerRequest::Operations(json) = forwarded.request {
-            driver.submit((from, forwarded.number), json);
+            driver.submit((from, forwarded.number), &json);
             return None;
         }
         match self.check_voter_change(&forwarded.request, active) {
@@ -343,7 +343,7 @@ impl Publisher {
             NodeState { id, directory_id, is_voter, applied, last_contact_ms: last_seen_ms, caught_up_ms }
         };
         let mut nodes: Vec<NodeState> = image.voters.iter().map(|(id, it)| state(*id, it.directory_id, true)).collect();
-        for it in self.peers.values() {
+        for it in self.peers.values().filter(|it| !image.operations.is_decommissioned(it.sender.node_id)) {
             if nodes.iter().all(|known| known.directory_id != it.node_heartbeat.directory_id) {
                 nodes.push(state(it.sender.node_id, it.node_heartbeat.directory_id, false));
             }

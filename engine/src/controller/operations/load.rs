@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use crate::limits::disk_full_threshold;
 use crate::log::PartitionId;
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::PartitionState;
@@ -56,6 +57,12 @@ impl Loads {
     /// Returns the capacity and the free space of `broker`, in bytes.
     pub(super) fn disk(&self, broker: i32) -> Option<(u64, u64)> {
         self.0.get(&broker)?.disk
+    }
+
+    /// Returns true unless `bytes` more would bring `broker` close to rejecting writes or deleting old records.
+    pub(super) fn fits(&self, broker: i32, bytes: u64) -> bool {
+        let has_space = |(capacity, free): (u64, u64)| free.saturating_sub(2 * disk_full_threshold(capacity)) >= bytes;
+        self.disk(broker).is_none_or(has_space)
     }
 
     /// Returns an unfenced broker that has not reported.

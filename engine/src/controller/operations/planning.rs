@@ -20,6 +20,9 @@ const SELECTED_TOPICS: u32 = 0;
 /// The automatic balancer ignores a smaller difference in bytes, which a single segment can cause.
 const AUTOMATIC_TOLERANCE_BYTES: u64 = 1 << 30;
 
+/// The plan of a drain warns if topics with this many replicas can no longer be created.
+const USUAL_REPLICATION_FACTOR: usize = 3;
+
 /// The balancer's input, and the id of each of its partitions.
 struct Input {
     cluster: balancer::Cluster,
@@ -331,20 +334,13 @@ impl View<'_> {
     async fn warnings(&self, goal: &Goal, planned: &Planned, plan: &Plan) -> Vec<String> {
         let (image, mut warnings) = (self.image, Vec::new());
         let mut warn = |count: u64, text: &str| warnings.extend((count > 0).then(|| format!("{count} {text}")));
-        let (mut pinned, mut blocking) = (0, 0);
+        let mut pinned = 0;
         for it in &planned.moves {
             self.yield_budget.spend(1).await;
             pinned += u64::from(it.from != it.to && image.operations.is_pinned(it.id.topic_id, it.id.partition));
-            let min_isr = image.min_insync_replicas(&image.topics[&it.id.topic_id]);
-            blocking += u64::from(it.added().next().is_some() && min_isr.is_some_and(|min| min > it.from.len()));
         }
         warn(pinned, "partition(s) that were assigned explicitly will change.");
         warn(planned.fewer_racks as u64, "partition(s) will be spread over fewer racks, because a rack is leaving.");
-        warn(
-            blocking,
-            "partition(s) have fewer replicas than their min.insync.replicas, and will reject acks=all writes until a \
-             new replica is in sync.",
-        );
         if let Goal::Drain { node } = goal {
             let mut led = Leaderships::default();
             self.for_each_partition(|_, id, state| {
@@ -355,6 +351,16 @@ impl View<'_> {
             .await;
             warn(led.sole, "partition(s) have no replica on another node that is not drained, and keep their leader.");
             warn(led.blocked.0, "partition(s) have no other in-sync replica now. The drain waits for one.");
+            let states =
+                image.operations.moves.keys().filter_map(|&(topic_id, index)| image.partition(topic_id, index));
+            warn(
+                states.filter(|state| state.adding.contains(node)).count() as u64,
+                "move(s) to this node will be reverted, and their operation may have to wait until it is undrained.",
+            );
+            let usable = image.brokers.keys().filter(|id| *id != node && !image.operations.is_drained(**id)).count();
+            if usable < USUAL_REPLICATION_FACTOR {
+                warnings.push(format!("Until the node is undrained, new topics can have at most {usable} replica(s)."));
+            }
         }
         if plan.removes_vote && plan.vote_goes_to.is_none() {
             let left = image.voters.len() - 1;

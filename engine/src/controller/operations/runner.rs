@@ -12,14 +12,13 @@ use super::status::{Note, Notes};
 use super::steps::{Move, Step, can_revert};
 use super::{MAX_MOVES, View, automatic, can_take_over, target_of};
 use crate::io::Instant;
-use crate::limits::disk_full_threshold;
 use crate::log::PartitionId;
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Voter;
 use crate::metadata::operations::{Goal, Operation, OperationState, Work};
 use crate::metadata::partitions::NO_LEADER;
 
-/// How long an operation waits for a node that is down or full before it plans without the node.
+/// How long an operation waits for a node that is down before it plans without the node.
 pub(crate) const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node receives at most this many replicas at a time.
 const MAX_MOVES_PER_NODE: u64 = 64;
@@ -44,7 +43,7 @@ pub(crate) struct Runner {
     /// The plan for an operation that is about to start.
     offered: Option<(Goal, Vec<Move>)>,
     run: Option<Run>,
-    /// Since when each node has been fenced or full.
+    /// Since when each node has been fenced.
     unusable_since: BTreeMap<i32, Instant>,
     /// The offset of the last image in which the drained nodes needed no step.
     drained_offset: Option<i64>,
@@ -68,7 +67,7 @@ struct Run {
 
 /// The nodes that cannot receive replicas.
 struct Unusable {
-    /// Those that have been down or full for less than [`TARGET_TIMEOUT`].
+    /// Those that have been down for less than [`TARGET_TIMEOUT`].
     recent: BTreeSet<i32>,
     /// The others, and the drained nodes.
     abandoned: BTreeSet<i32>,
@@ -120,11 +119,10 @@ impl Runner {
     }
 
     fn find_unusable(&mut self, view: &View<'_>, now: Instant) -> Unusable {
-        let View { image, loads, .. } = *view;
-        let is_full = |id| loads.disk(id).is_some_and(|(capacity, free)| free <= 2 * disk_full_threshold(capacity));
+        let image = view.image;
         let ids = image.brokers.keys().copied();
         let since = |id| (id, self.unusable_since.get(&id).copied().unwrap_or(now));
-        self.unusable_since = ids.clone().filter(|id| image.is_fenced(*id) || is_full(*id)).map(since).collect();
+        self.unusable_since = ids.clone().filter(|id| image.is_fenced(*id)).map(since).collect();
         let is_overdue = |id: &i32| self.unusable_since.get(id).is_some_and(|at| now.since(*at) >= TARGET_TIMEOUT);
         let abandoned: BTreeSet<i32> = ids.filter(|id| is_overdue(id) || image.operations.is_drained(*id)).collect();
         Unusable {
@@ -180,9 +178,8 @@ fn end(view: &View<'_>, operation: &Operation, state: OperationState, outcome: O
     Step::End { id: operation.id, state, outcome, now_ms: view.now_ms }
 }
 
-fn unusable_reason(image: &MetadataImage, node: i32) -> String {
-    let problem = if image.is_fenced(node) { "is down" } else { "has no free disk space" };
-    format!("Node {node} {problem}. After {} seconds, the operation plans without it.", TARGET_TIMEOUT.as_secs())
+fn down_reason(node: i32) -> String {
+    format!("Node {node} is down. After {} seconds, the operation plans without it.", TARGET_TIMEOUT.as_secs())
 }
 
 impl Run {
@@ -260,9 +257,8 @@ impl Run {
     async fn plan(&mut self, view: &View<'_>, operation: &Operation, unusable: &Unusable) {
         let goal = &operation.definition.goal;
         // A rebalance would leave out a node that is only restarting.
-        let restarting = unusable.recent.iter().find(|id| *goal == Goal::Rebalance && view.image.is_fenced(**id));
-        if let Some(node) = restarting {
-            self.refusal = Some(unusable_reason(view.image, *node));
+        if let Some(node) = unusable.recent.first().filter(|_| *goal == Goal::Rebalance) {
+            self.refusal = Some(down_reason(*node));
             return;
         }
         match view.plan(goal, operation.definition.cause.is_some()).await {
@@ -297,16 +293,19 @@ impl Run {
         for _ in 0..self.queue.len().min(MAX_CANDIDATES) {
             view.yield_budget.spend(1).await;
             let Some(mut planned) = self.queue.pop_front() else { break };
+            let state = image.partition(planned.id.topic_id, planned.id.partition);
+            let size = state.map_or(0, |state| loads.partition_bytes(planned.id, state));
             let has_capacity = |broker| {
                 let Work { moves, bytes } = incoming.get(&broker).copied().unwrap_or_default();
-                moves < MIN_MOVES_PER_NODE || moves < MAX_MOVES_PER_NODE && bytes < MAX_BYTES_PER_NODE
+                (moves < MIN_MOVES_PER_NODE || moves < MAX_MOVES_PER_NODE && bytes < MAX_BYTES_PER_NODE)
+                    && loads.fits(broker, bytes + size)
             };
             match judge(view, operation, unusable, &planned) {
+                // The data has grown since the plan was made.
+                Verdict::Start if !planned.added().all(|broker| loads.fits(broker, size)) => self.needs_plan = true,
                 Verdict::Start if active + wave.len() < MAX_MOVES && planned.added().all(has_capacity) => {
-                    let state = &image.topics[&planned.id.topic_id].partitions[planned.id.partition as usize];
-                    let bytes = loads.partition_bytes(planned.id, state);
-                    planned.added().for_each(|broker| count(&mut incoming, broker, bytes));
-                    planned.bytes = bytes * planned.added().count() as u64;
+                    planned.added().for_each(|broker| count(&mut incoming, broker, size));
+                    planned.bytes = size * planned.added().count() as u64;
                     wave.push(planned);
                 }
                 Verdict::Start => self.queue.push_back(planned),
@@ -356,9 +355,11 @@ fn check_active(view: &View<'_>, unusable: &Unusable, reason: &mut Option<String
         let (id, state) =
             (PartitionId { topic_id, partition }, &image.topics[&topic_id].partitions[partition as usize]);
         let mut targets = state.adding.iter().copied().filter(|broker| !state.isr.contains(broker));
+        let bytes = view.loads.partition_bytes(id, state);
+        let fits = |target| view.loads.fits(target, bytes.saturating_sub(view.loads.replica_bytes(target, id)));
         if !state.is_being_reassigned() {
             has_completed = true;
-        } else if let Some(target) = targets.clone().find(|target| unusable.is_abandoned(image, *target)) {
+        } else if let Some(target) = targets.clone().find(|it| unusable.is_abandoned(image, *it) || !fits(*it)) {
             if can_revert(image, state) {
                 revert.insert(id);
             } else {
@@ -367,7 +368,7 @@ fn check_active(view: &View<'_>, unusable: &Unusable, reason: &mut Option<String
         } else if state.leader == NO_LEADER {
             *reason = Some(format!("Partition {} has no leader.", view.name(id)));
         } else if let Some(target) = targets.find(|target| unusable.recent.contains(target)) {
-            *reason = Some(unusable_reason(image, target));
+            *reason = Some(down_reason(target));
         } else if state.removing.len() > state.adding.len()
             && let Some(kept) = target_of(state).into_iter().find(|it| !state.isr.contains(it) && image.is_fenced(*it))
         {
@@ -408,7 +409,7 @@ fn judge(view: &View<'_>, operation: &Operation, unusable: &Unusable, planned: &
         // A rebalance can use other partitions.
         (Some(_), _) if *goal == Goal::Rebalance => Verdict::Invalid,
         (Some(obstacle), _) => Verdict::Wait(obstacle),
-        (None, Some(node)) => Verdict::Wait(unusable_reason(image, node)),
+        (None, Some(node)) => Verdict::Wait(down_reason(node)),
         (None, None) => Verdict::Start,
     }
 }
@@ -430,7 +431,7 @@ fn finish(view: &View<'_>, operation: &Operation, unusable: &Unusable, reason: &
                 return Some(Step::AddVoter(id, successor, Voter { directory_id, address: String::new() }));
             }
             if let Some(down) = vote_candidates(image, *node).find(|it| needs_voter && unusable.recent.contains(it)) {
-                *reason = Some(unusable_reason(image, down));
+                *reason = Some(down_reason(down));
                 return None;
             }
             if is_voter {

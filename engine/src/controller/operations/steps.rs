@@ -285,7 +285,7 @@ fn begin(context: &mut Context<'_>, planned: &Move) -> Option<Begun> {
         push_state(context, id, reverted.clone());
     }
     let before = reverted.as_ref().unwrap_or(current);
-    let mut change = change_of(image, id, before).reassigned_to(&planned.to);
+    let mut change = change_of(image, id, before).reassigned_to(&planned.to).keeping_min_isr();
     // Otherwise the leadership moves once, when the new replicas are in sync.
     if planned.added().next().is_none() && can_take_over(image, before, planned.to[0]) {
         change = change.with_leader(planned.to[0]);

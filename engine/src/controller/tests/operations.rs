@@ -310,7 +310,7 @@ fn an_operation_that_cannot_fit_is_refused() {
     assert_refused(it.preview(decommission(9)), ErrorCode::BrokerIdNotRegistered, "[1, 2, 3]");
     assert_refused(it.preview(set_replicas("u", 2)), ErrorCode::UnknownTopicOrPartition, "no topic");
     assert_refused(it.preview(set_replicas("t", 4)), ErrorCode::InvalidReplicationFactor, "needs 4 node");
-    it.free_bytes = 50 * GIB;
+    it.free_bytes = 2 * GIB;
     assert_refused(it.preview(decommission(1)), ErrorCode::PolicyViolation, "does not fit");
     it.free_bytes = 900 * GIB;
     let node = it.assignment()[2][0];
@@ -377,6 +377,32 @@ fn moves_to_a_dead_target_wait_and_then_go_elsewhere() {
     assert!(it.replicas_on(target) > before);
     assert_eq!(it.finish(id).state, OperationState::Done);
     assert_eq!((it.replicas_on(1), it.replicas_on(target)), (0, before));
+}
+
+#[test]
+fn moves_are_reverted_before_they_fill_a_disk() {
+    let mut it = Fixture::new(2, 20, 1);
+    let id = it.start(set_replicas("t", 2));
+    it.tick(SECOND);
+    assert!(!it.status(id).moving.is_empty());
+    it.free_bytes = GIB;
+    it.tick(SECOND);
+    assert!(it.status(id).moving.is_empty());
+    it.tick(SECOND);
+    assert!(it.status(id).reason.unwrap().contains("does not fit"));
+    it.free_bytes = 900 * GIB;
+    assert_eq!(it.finish(id).moves_done, 20);
+}
+
+#[test]
+fn the_minimum_isr_size_rises_only_when_the_new_replicas_are_in_sync() {
+    let mut it = Fixture::new(3, 1, 1);
+    it.cluster.alter(named("t"), &[("min.insync.replicas", SET, Some("2"))]).unwrap();
+    let id = it.start(set_replicas("t", 3));
+    it.tick(SECOND);
+    assert_eq!((it.states()[0].replicas.len(), it.states()[0].effective_min_isr(Some(2))), (3, 1));
+    it.finish(id);
+    assert_eq!((it.states()[0].keeps_min_isr, it.states()[0].effective_min_isr(Some(2))), (false, 2));
 }
 
 #[test]

@@ -150,6 +150,7 @@ fn a_decommission_survives_its_controller_and_keeps_the_node_out() {
         assert!(it.broker(node).take_failures()[0].contains("was decommissioned"));
         nemesis.start_all();
         it.cluster.world.run_for(ms(5_000));
+        assert!(!it.broker(node).is_running(), "the node stops again");
         it.assert_replaced(node);
     });
 }
@@ -248,6 +249,22 @@ fn the_throttle_limits_the_backlog_but_not_the_producers() {
         let seconds = world.now().since(began).as_secs();
         assert!((backlog * 2 / 3..backlog * 3 / 2).contains(&(seconds * RATE)), "{backlog} bytes took {seconds} s");
         assert!(it.node(4).bytes - backlog > seconds * RATE, "the producers wrote faster than the throttle");
+    });
+}
+
+#[test]
+fn writes_continue_while_a_partition_grows_to_its_min_insync_replicas() {
+    run(4, |it, _| {
+        let set_replicas = |replicas| Goal::SetReplicas { topics: vec![Topic::Kept.name().to_owned()], replicas };
+        it.client(0).set_config(super::super::scripted::TOPIC_RESOURCE, "kept", "min.insync.replicas", "2");
+        it.wait_until_done(it.start(set_replicas(1), None));
+        let id = it.start(set_replicas(3), Some(1_000));
+        it.wait(id, |status| status.moving.len() == 2);
+        let before = it.clients.known.borrow().acknowledged;
+        it.cluster.world.run_for(ms(3_000));
+        assert!(it.clients.known.borrow().acknowledged > before + 100);
+        it.request::<OperationStatus>(OperationsRequest::SetThrottle { id, throttle: 0 }).unwrap();
+        it.wait_until_done(id);
     });
 }
 

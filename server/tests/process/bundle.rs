@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::broker::Folder;
 use crate::cli::Cli;
 use crate::cluster::Cluster;
-use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, single_broker};
+use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, config_with_secret, single_broker};
 
 /// Creates a bundle, and returns its files by their names below the top directory.
 fn bundle(cli: &Cli, path: &Path) -> BTreeMap<String, String> {
@@ -48,7 +48,7 @@ fn missing(files: &BTreeMap<String, String>) -> BTreeMap<String, String> {
 #[test]
 fn a_bundle_has_the_state_but_no_secrets_or_records() {
     let folder = Folder::new("bundle");
-    let secret = ["--set", "delegation.token.secret.key=hunter2"];
+    let secret = ["--config", &config_with_secret(&folder)];
     let broker = single_broker(&folder, &[secret, WITH_ACLS, OPEN_BY_DEFAULT, ["--log-level", "debug"]]);
     let (cli, stage, path) = (Cli::new(broker.address), Stage(broker.address), folder.path("all.tar.gz"));
     stage.create("orders", &[&[0]], &[("retention.ms", "1234567890123")]);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::broker::{Folder, await_some};
 use crate::cli::Cli;
 use crate::cluster::{Cluster, with_one_electable_replica};
-use crate::staging::{WITH_ACLS, single_broker};
+use crate::staging::{WITH_ACLS, config_with_secret, single_broker};
 
 /// Waits until the values of a config are `expected`, each as its value, source and nodes.
 fn await_config(cli: &Cli, name: &str, expected: &Value) {
@@ -19,8 +19,9 @@ fn await_config(cli: &Cli, name: &str, expected: &Value) {
 #[test]
 fn configs_are_set_for_all_nodes_or_one_and_show_their_source() {
     let mut cluster = Cluster::new(120, &[0]);
+    let config = config_with_secret(&cluster.folders[0]);
     for number in 0..2 {
-        cluster.start(number, &["--set", "log.retention.ms=5000000", "--set", "delegation.token.secret.key=hunter2"]);
+        cluster.start(number, &["--set", "log.retention.ms=5000000", "--config", &config]);
         cluster.await_ready(number);
     }
     let (cli, name) = (cluster.cli(0), "log.retention.ms");

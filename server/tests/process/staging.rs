@@ -16,6 +16,7 @@ use engine::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::client::{Client, produce_request};
+use crate::security::write_file;
 
 /// The flags that turn ACLs on. An anonymous client then has no permission.
 pub(crate) const WITH_ACLS: [&str; 2] =
@@ -24,6 +25,12 @@ pub(crate) const WITH_ACLS: [&str; 2] =
 pub(crate) const OPEN_BY_DEFAULT: [&str; 2] = ["--set", "allow.everyone.if.no.acl.found=true"];
 /// With these flags, a producer can write to a partition that it has not added to its transaction.
 pub(crate) const NO_VERIFICATION: [&str; 2] = ["--set", "transaction.partition.verification.enable=false"];
+
+/// Writes a configuration file with the secret `hunter2`, and returns its path.
+pub(crate) fn config_with_secret(folder: &Folder) -> String {
+    write_file(folder, "secret.properties", "delegation.token.secret.key=hunter2");
+    folder.path("secret.properties").display().to_string()
+}
 
 /// Starts a single broker without a metrics port.
 pub(crate) fn single_broker(folder: &Folder, flags: &[[&str; 2]]) -> Broker {

@@ -33,7 +33,8 @@ class Broker:
             listeners = ",".join([*listeners, f"CONTROLLER://127.0.0.1:{port + 2}"])
             command = [Path(__file__).with_name("kafka-server.sh"), KAFKA_LIBS, work / name, str(port), str(port + 2)]
             command += [*SETTINGS, f"listeners={listeners}", f"advertised.listeners={listeners}"]
-            command += ["listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT"]
+            command += ["listener.security.protocol.map="
+                        "PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT"]
             command += ["sasl.enabled.mechanisms=SCRAM-SHA-512", "listener.name.sasl_plaintext.scram-sha-512."
                         "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;"]
         else:
@@ -123,8 +124,9 @@ def check_records(broker):
         consumer = broker.client(Consumer, group_id="unused", enable_auto_commit=False, fetch_wait_max_ms=10)
         consumer.assign([TopicPartition(codec, partition, 0) for partition in range(7)])
         expected = [
-            {"partition": it.partition(), "offset": it.offset(), "timestamp": it.timestamp()[1], "key": it.key().decode(),
-             "value": it.value().decode(), "headers": [{"key": k, "value": v.decode()} for k, v in it.headers()]}
+            {"partition": it.partition(), "offset": it.offset(), "timestamp": it.timestamp()[1],
+             "key": it.key().decode(), "value": it.value().decode(),
+             "headers": [{"key": k, "value": v.decode()} for k, v in it.headers()]}
             for it in consumer.consume(2 * len(keys), 60)
         ]
         consumer.close()
@@ -160,8 +162,8 @@ def check_groups(broker):
     consumer.subscribe(["invoices"])
     assert consumer.poll(60), "the consumer received no record"
     consumer.commit(offsets=[TopicPartition("invoices", *it) for it in enumerate((100, 40, 7))], asynchronous=False)
-    same([(it["state"], it["members"], it["lag"]) for it in broker.json("group list")["groups"] if it["name"] == "billing"],
-         [("Stable", 1, 453)])
+    listed = next(it for it in broker.json("group list")["groups"] if it["name"] == "billing")
+    same((listed["state"], listed["members"], listed["lag"]), ("Stable", 1, 453))
     tool = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{KAFKA_LIBS}/*",
             "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand", "--bootstrap-server", broker.address,
             "--describe", "--group", "billing", "--timeout", "60000"]

@@ -25,7 +25,8 @@ Every `serve` flag except `--check-config` can also be an environment variable, 
 `--data-dir`. **Flags override variables, and variables override the file.** An empty variable counts as unset. Separate
 repeated values with commas, and write `true` or `false` for a flag without a value. `CORELOG_SET` takes one
 `KEY=VALUE` per line and, unlike `--set`, accepts secrets. `CORELOG_LOG` is short for `CORELOG_LOG_LEVEL`. Commands that
-contact a cluster also take the [connection flags and variables](cli.md#connect-to-a-cluster), which are not listed here.
+contact a cluster also take the [connection flags and variables](cli.md#connect-to-a-cluster), which are not listed
+here.
 
 A dynamic setting can be changed without a restart, for example with `kafka-configs.sh`. Key stores and trust stores
 are changed per listener, with the prefix `listener.name.NAME.`. Precedence, from highest to lowest: topic or group

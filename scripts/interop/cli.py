@@ -146,7 +146,8 @@ def check_transactions(broker):
         same(producer.flush(60), 0)
         if value != "open":
             (producer.commit_transaction if value == "committed" else producer.abort_transaction)(60)
-    same(broker.run("topic consume ledger").split(), ["committed", "committed"])
+    result = broker.try_run("topic consume ledger")
+    same((result.returncode, result.stdout.split()), (3, ["committed", "committed"]))
     same(broker.run("topic consume ledger --uncommitted").split(), ["committed", "aborted", "committed", "open"])
     producer.abort_transaction(60)
 

@@ -51,11 +51,12 @@ pub(crate) enum Position {
 pub(super) type LogRanges = BTreeMap<TopicPartition, Range<i64>>;
 
 impl AdminClient {
-    /// Returns the offsets from the log start to `end` of `partitions`, or else of all partitions of the topic.
-    pub(super) fn log_ranges(&self, topic: &TopicInfo, partitions: &[i32], end: OffsetSpec) -> AdminResult<LogRanges> {
+    /// Returns the offsets from the log start to the high watermark of `partitions`, or else of all partitions.
+    pub(super) fn log_ranges(&self, topic: &TopicInfo, partitions: &[i32]) -> AdminResult<LogRanges> {
         partitions.iter().try_for_each(|index| topic.partition(*index).map(drop))?;
         let keys = || topic.topic_partitions().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
-        let (starts, ends) = (self.every_offset(keys(), OffsetSpec::Earliest)?, self.every_offset(keys(), end)?);
+        let (starts, ends) =
+            (self.every_offset(keys(), OffsetSpec::Earliest)?, self.every_offset(keys(), OffsetSpec::Latest)?);
         Ok(starts.into_iter().zip(ends.into_values()).map(|((key, start), end)| (key, start..end.max(start))).collect())
     }
 
@@ -79,7 +80,7 @@ impl AdminClient {
     }
 
     /// Like [`AdminClient::list_offsets`], but needs every partition, and so waits for elections until the timeout.
-    fn every_offset(
+    pub(super) fn every_offset(
         &self,
         partitions: impl Iterator<Item = TopicPartition>,
         spec: OffsetSpec,

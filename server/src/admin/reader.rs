@@ -51,6 +51,7 @@ pub(crate) struct RecordReader<'a> {
     options: ReadOptions,
     /// The offsets that remain to be read. A finished partition is removed.
     remaining: BTreeMap<TopicPartition, Range<i64>>,
+    withheld: Vec<(TopicPartition, Range<i64>)>,
     /// The time of the first failure of each partition that has not been read successfully since.
     failing_since: BTreeMap<TopicPartition, Instant>,
     polls: usize,
@@ -76,15 +77,31 @@ impl<'a> RecordReader<'a> {
     /// Resolves the start and end positions. Fails if a partition has no leader, rather than omit its records.
     pub(crate) fn new(admin: &'a AdminClient, topic: &str, options: ReadOptions) -> AdminResult<RecordReader<'a>> {
         let topic = admin.topic(topic)?;
-        let end = if options.is_read_committed { OffsetSpec::LastStable } else { OffsetSpec::Latest };
-        let logs = admin.log_ranges(&topic, &options.partitions, end)?;
-        let ends = options.until.map(|until| admin.resolve(&logs, until)).transpose()?;
-        let ranges = admin.resolve(&logs, options.from)?.into_iter().map(|(key, start)| {
-            let end = ends.as_ref().map_or(i64::MAX, |ends| ends[&key]);
-            (key, start..end)
-        });
-        let remaining = ranges.filter(|(_, range)| !range.is_empty()).collect();
-        Ok(RecordReader { admin, topic, options, remaining, failing_since: BTreeMap::new(), polls: 0, is_idle: false })
+        let mut logs = admin.log_ranges(&topic, &options.partitions)?;
+        let wanted_ends = options.until.map(|until| admin.resolve(&logs, until)).transpose()?;
+        if options.is_read_committed {
+            let stable_ends = admin.every_offset(logs.keys().cloned(), OffsetSpec::LastStable)?;
+            for (key, log) in &mut logs {
+                log.end = stable_ends[key].clamp(log.start, log.end);
+            }
+        }
+        let (mut remaining, mut withheld) = (BTreeMap::new(), Vec::new());
+        for (key, start) in admin.resolve(&logs, options.from)? {
+            let (readable_end, wanted_end) = (logs[&key].end, wanted_ends.as_ref().map(|ends| ends[&key]));
+            if let Some(wanted_end) = wanted_end.filter(|end| *end > readable_end) {
+                withheld.push((key.clone(), readable_end..wanted_end));
+            }
+            remaining.insert(key, start..wanted_end.map_or(i64::MAX, |end| end.min(readable_end)));
+        }
+        remaining.retain(|_, range| !range.is_empty());
+        let failing_since = BTreeMap::new();
+        Ok(RecordReader { admin, topic, options, remaining, withheld, failing_since, polls: 0, is_idle: false })
+    }
+
+    /// Returns the offsets before the end position that the reader omits, because they begin with a transaction that
+    /// was open when the reader was created. They may include committed records.
+    pub(crate) fn withheld(&self) -> &[(TopicPartition, Range<i64>)] {
+        &self.withheld
     }
 
     pub(crate) fn is_finished(&self) -> bool {

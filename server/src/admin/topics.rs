@@ -95,12 +95,17 @@ impl TopicChange {
 
 impl ConfigChange {
     fn may_delete_records(&self) -> bool {
-        // A negative limit is no limit. The default that follows a removal is unknown.
-        let limit = |value: &Option<String>| value.as_ref().map(|it| it.parse::<u64>().unwrap_or(u64::MAX));
+        // A negative limit is no limit. A value that is not understood, and the default that follows a removal, count
+        // as the lowest limit.
+        let limit = |value: &Option<String>| {
+            value.as_ref()?.trim().parse::<i64>().ok().map(|limit| u64::try_from(limit).unwrap_or(u64::MAX))
+        };
+        let is = |value: &Option<String>, text| value.as_ref().is_some_and(|it| it.trim().eq_ignore_ascii_case(text));
         match self.name.as_str() {
             "retention.ms" | "retention.bytes" => limit(&self.new) < limit(&self.old),
             "cleanup.policy" => self.new != self.old,
-            "remote.storage.enable" => self.old.as_deref() == Some("true") && self.new != self.old,
+            "remote.storage.enable" => is(&self.old, "true") && !is(&self.new, "true"),
+            "unclean.leader.election.enable" => !is(&self.old, "true") && !is(&self.new, "false"),
             _ => false,
         }
     }
@@ -348,7 +353,7 @@ impl AdminClient {
     /// Plans to delete the records before `to` in `partitions`, or else in all partitions. Partitions without such
     /// records are omitted.
     pub(crate) fn plan_trim(&self, name: &str, partitions: &[i32], to: Position) -> AdminResult<Vec<Trim>> {
-        let logs = self.log_ranges(&self.topic(name)?, partitions, OffsetSpec::Latest)?;
+        let logs = self.log_ranges(&self.topic(name)?, partitions)?;
         // A mistyped offset must not delete the whole partition.
         if let Position::Offset(offset) = to
             && let Some((key, log)) = logs.iter().find(|(_, log)| offset > log.end)

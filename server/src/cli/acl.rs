@@ -33,7 +33,7 @@ pub enum AclCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Delete the ACLs that match the flags
+    /// Delete the ACLs that match the flags. ACLs that deny are deleted only with --deny
     Delete {
         #[command(flatten)]
         selection: Selection,
@@ -176,9 +176,12 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
             if selection == Selection::default() {
                 return Err(Failure::usage("Select the ACLs to delete, for example with --user or --topic"));
             }
-            let acls = matching(&selection)?;
+            let mut acls = matching(&selection)?;
+            // Revoking access must never grant any.
+            acls.retain(|acl| selection.deny || acl.permission != "deny");
             if acls.is_empty() {
-                return Err("No ACL matches. Run `corelog acl list` to see the ACLs; a prefix needs --prefixed".into());
+                let hint = "see `corelog acl list`. A prefix needs --prefixed, and an ACL that denies needs --deny";
+                return Err(format!("No ACL matches; {hint}").into());
             }
             client.say(&render(&acls));
             let (total, dry_run) = (count(acls.len(), "ACL"), confirm.dry_run);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::contexts::Contexts;
+use super::contexts::{Context, Contexts};
 use super::outcome::Failure;
 use super::{output, values};
 use crate::admin::AdminClient;
@@ -54,17 +54,32 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl ClientArgs {
-    /// Creates the admin client, which connects with its first request.
+    /// Creates the admin client, which connects with its first request. If the command line does not show the cluster
+    /// because a context selects it, the context is named on a terminal.
+    pub(super) fn connect(&self) -> Result<AdminClient, String> {
+        self.connect_and(|name, context| {
+            if self.context.is_none() && io::stderr().is_terminal() {
+                output::note(&format!("Using context {name} ({}).", output::list(&context.bootstrap)));
+            }
+        })
+    }
+
+    /// Creates the admin client, and calls `on_context` if a context is used.
     ///
     /// The address comes from `-b`, `--context`, `CORELOG_BOOTSTRAP`, `CORELOG_CONTEXT` or the current context, in this
     /// order. The credentials of a context go to another address only if `--context` names it.
-    pub(super) fn connect(&self) -> Result<AdminClient, String> {
+    pub(super) fn connect_and(&self, on_context: impl FnOnce(&str, &Context)) -> Result<AdminClient, String> {
         let from_environment = variable("CORELOG_BOOTSTRAP").or_else(|| variable("CORELOG_BOOTSTRAP_SERVER"));
-        let context = match &self.context {
-            Some(name) => Contexts::read()?.select(Some(name))?,
-            None if !self.bootstrap_server.is_empty() || from_environment.is_some() => None,
-            None => Contexts::read()?.select(variable("CORELOG_CONTEXT").as_deref())?,
-        };
+        let has_address = !self.bootstrap_server.is_empty() || from_environment.is_some();
+        let mut context = None;
+        if self.context.is_some() || !has_address {
+            let all = Contexts::read()?;
+            let name = self.context.clone().or_else(|| variable("CORELOG_CONTEXT")).or_else(|| all.current.clone());
+            context = all.select(name.as_deref())?;
+            if let (Some(name), Some(context)) = (&name, &context) {
+                on_context(name, context);
+            }
+        }
         let bootstrap = match &context {
             _ if !self.bootstrap_server.is_empty() => self.bootstrap_server.clone(),
             Some(context) => context.bootstrap.clone(),

@@ -118,5 +118,5 @@ fn query(names: impl FnOnce(&AdminClient) -> AdminResult<Vec<String>>) -> Option
     let matches = ClientArgs::augment_args(Command::new("corelog")).try_get_matches_from(flags).ok()?;
     let mut client = ClientArgs::from_arg_matches(&matches).ok()?;
     client.timeout = TIMEOUT;
-    names(&client.connect().ok()?).ok()
+    names(&client.connect_and(|_, _| ()).ok()?).ok()
 }

@@ -9,7 +9,7 @@ use regex_automata::meta::Regex;
 use serde_json::json;
 
 use super::args::ClientArgs;
-use super::outcome::{Failure, Outcome, SUCCESS};
+use super::outcome::{Failure, Outcome, SUCCESS, health};
 use super::output::{self, count, note};
 use super::values;
 use crate::admin::offsets::Position;
@@ -219,8 +219,10 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         key_separator: args.key_separator,
         out: BufWriter::new(io::stdout().lock()),
     };
+    let mut is_complete = true;
     while left > 0 && !reader.is_finished() {
         let mut polled = reader.poll(POLL_BYTES)?;
+        is_complete &= polled.deleted.is_empty();
         for (partition, offsets) in polled.deleted {
             let (first, last) = (offsets.start, offsets.end - 1);
             note(&format!("corelog: offsets {first} to {last} of {partition} were deleted before they could be read."));
@@ -228,11 +230,19 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         polled.records.truncate(left);
         left -= polled.records.len();
         match polled.records.iter().try_for_each(|record| printer.print(record)).and_then(|()| printer.out.flush()) {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return SUCCESS,
             result => result.map_err(|error| Failure::from(format!("Cannot write the records: {error}")))?,
         }
     }
-    SUCCESS
+    let withheld = if left > 0 { reader.withheld() } else { &[] };
+    for (partition, offsets) in withheld {
+        let (first, last) = (offsets.start, offsets.end - 1);
+        note(&format!(
+            "corelog: offsets {first} to {last} of {partition} were not read, because they begin with an open \
+             transaction. Try again when it has ended, or pass --follow or --uncommitted."
+        ));
+    }
+    health(is_complete && withheld.is_empty())
 }
 
 struct Printer<W> {

@@ -48,7 +48,8 @@ pub enum TopicCommand {
     Trim(TrimArgs),
     /// Write each line of standard input as a record
     Produce(ProduceArgs),
-    /// Print the records of a topic. Joins no group and commits no offsets
+    /// Print the records of a topic. Joins no group and commits no offsets. Exits with status 3 if an open
+    /// transaction or a deletion keeps it from reading some offsets
     Consume(ConsumeArgs),
 }
 

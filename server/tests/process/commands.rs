@@ -7,10 +7,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
+use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
+use engine::protocol::messages::produce::ProduceRequest;
+use engine::record::BatchBuilder;
 use serde_json::{Value, json};
 
 use crate::broker::{Broker, Folder, await_some};
 use crate::cli::{Cli, Ran};
+use crate::client::{Client, TOPIC, produce_request};
 use crate::cluster::Cluster;
 use crate::security::{start, write_file};
 
@@ -70,7 +76,11 @@ fn topics_are_created_changed_trimmed_and_deleted() {
 
     let config = |name: &str| cli.json("topic describe orders")["configs"][name].clone();
     cli.ok("topic alter orders -p 3 -c retention.ms=8d");
-    cli.fails("topic alter orders -c retention.ms=1d", 2, "--yes");
+    for config in
+        ["retention.ms=1d", "retention.ms= 1000", "cleanup.policy=compact", "unclean.leader.election.enable=TRUE"]
+    {
+        cli.with(&["-c", config]).fails("topic alter orders", 2, "--yes");
+    }
     cli.ok("topic alter orders -c retention.ms=1d --dry-run");
     cli.fails("topic alter orders -p 2 -c retention.ms=9d", 1, "cannot be removed");
     cli.fails("topic alter orders -c retension.ms=9d", 1, "Did you mean retention.ms?");
@@ -155,11 +165,49 @@ fn records_are_selected_and_copied_without_loss() {
 }
 
 #[test]
+fn consume_reports_the_offsets_behind_an_open_transaction() {
+    let (_folder, broker, cli) = single_node("commands-transaction");
+    cli.ok(&format!("topic create {TOPIC}"));
+    produce(&cli, TOPIC, "before");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let find = FindCoordinatorRequest { key: "open".into(), key_type: 1, ..Default::default() };
+    let init = InitProducerIdRequest {
+        transactional_id: Some("open".into()),
+        transaction_timeout_ms: 600_000,
+        ..Default::default()
+    };
+    let (id, epoch) = await_some("a producer id", || {
+        client.request(&find, 3, |_| ()).ok()?;
+        client.request(&init, 4, |it| (it.error_code == 0).then_some((it.producer_id, it.producer_epoch))).ok()?
+    });
+    let add = AddPartitionsToTxnRequest {
+        v3_and_below_transactional_id: "open".into(),
+        v3_and_below_producer_id: id,
+        v3_and_below_producer_epoch: epoch,
+        v3_and_below_topics: vec![AddPartitionsToTxnTopic { name: TOPIC.into(), partitions: vec![0] }],
+        ..Default::default()
+    };
+    let mut batch = BatchBuilder::new().producer(id, epoch, 0).transactional(true);
+    batch.append(0, None, Some(b"open"), &[]);
+    let write = ProduceRequest { transactional_id: Some("open".into()), ..produce_request(batch.finish()) };
+    await_some("a transactional record", || {
+        client.request(&add, 3, |_| ()).ok()?;
+        client.request(&write, 9, |it| (it.responses[0].partition_responses[0].error_code == 0).then_some(())).ok()?
+    });
+    produce(&cli, TOPIC, "after");
+
+    let ran = cli.run(&format!("topic consume {TOPIC}")).expect_status(3);
+    assert!(ran.stdout == "before\n" && ran.stderr.contains("offsets 1 to 2 of"), "{ran:?}");
+    assert_eq!(cli.ok(&format!("topic consume {TOPIC} --until 1")), "before\n");
+    assert_eq!(cli.ok(&format!("topic consume {TOPIC} --uncommitted")), "before\nopen\nafter\n");
+}
+
+#[test]
 fn produce_and_consume_survive_the_loss_of_the_leader() {
     let mut cluster = Cluster::of_three(177, &[0, 1, 2]);
     let cli =
         Cli::new(format!("{},{}", cluster.client_address(0), cluster.client_address(1))).with(&["--timeout", "60s"]);
-    let topic = crate::client::TOPIC;
+    let topic = TOPIC;
     let mut consumer =
         cli.command(&format!("topic consume {topic} --from 1 --follow -n 2000")).spawn().expect("it runs");
     let mut producer = cli.command(&format!("topic produce {topic}")).stdin(Stdio::piped()).spawn().expect("it runs");
@@ -273,6 +321,9 @@ fn users_acls_and_quotas_take_effect() {
     admin.fails("acl delete --group g --yes", 1, "--prefixed");
     admin.ok("acl delete --user app --prefixed --yes");
     assert_eq!(acls(""), 2);
+    admin.ok("acl delete --topic t --yes");
+    assert_eq!([acls(""), acls("--deny")], [1, 1]);
+    admin.ok("acl delete --topic t --deny --yes");
 
     admin.ok("quota set --user app --default-client-id --produce 1MiB/s --request-percentage 50");
     admin.ok("quota set --ip 10.0.0.1 --connections 5 --dry-run");

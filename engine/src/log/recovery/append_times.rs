@@ -167,7 +167,7 @@ impl AppendTimeIndex {
     }
 
     /// Records a leader's `spans` for the offsets below `end`. The first span also covers any earlier offsets that the
-    /// index lacks: they were new when the leader sent them, and are not durable yet.
+    /// index is missing: they were new when the leader sent them, and are not durable yet.
     pub(crate) fn adopt(&mut self, spans: &[TimeSpan], end: i64) {
         for (index, span) in spans.iter().enumerate() {
             let continues = index == 0 && !self.times.is_empty();

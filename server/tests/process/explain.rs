@@ -198,7 +198,7 @@ fn problems_of_transactions_and_names() {
 #[expect(clippy::disallowed_methods, reason = "the test fills the broker's directory")]
 fn a_full_disk() {
     let folder = Folder::new("explain-full");
-    let broker = single_broker(&folder, &[["--max-disk", "64MiB"]]);
+    let broker = single_broker(&folder, &[["--max-disk", "128MiB"]]);
     let cli = &Cli::new(broker.address);
     Stage(broker.address).create("orders", &[&[0]], &[]);
     fs::write(folder.data().join("core-dump"), vec![1; 64 << 20]).expect("the folder is writable");
@@ -233,7 +233,8 @@ fn brokers(name: u8, count: u8) -> Cluster {
 }
 
 fn start(cluster: &mut Cluster, number: u8) {
-    cluster.start(number, &["--set", "auto.leader.rebalance.enable=false"]);
+    cluster
+        .start(number, &["--set", "auto.leader.rebalance.enable=false", "--set", "offsets.topic.replication.factor=1"]);
     cluster.await_ready(number);
 }
 

@@ -335,7 +335,7 @@ impl<'f> Partition<'f> {
         let finding = match blocked.first().or(pending.first()) {
             _ if self.is_offline() => finding.step("bring the partition online first", None),
             Some(node) if self.obstacle(*node) == Some(Obstacle::Down) => {
-                finding.step(format!("start node {node}"), Command::WaitForMoves)
+                finding.step(format!("start node {node}, and wait for the move"), Command::WaitForMoves)
             }
             Some(node) => finding.step(format!("check node {node}"), Command::Explain(Subject::Node(*node))),
             None => finding,

@@ -87,8 +87,9 @@ fn partition_loss(Partition { facts, id, state }: Partition<'_>, ids: &[i32]) ->
             let finding = finding
                 .of(id, &[])
                 .detail(format!("It has only {}, so waiting does not help.", count(state.replicas.len(), "replica")));
-            match facts.live_brokers().len() >= wanted {
-                true => finding.step("add replicas", Command::SetReplicas(id.topic.clone(), wanted)),
+            match facts.nodes.values().filter(|it| it.address.is_some()).count() >= wanted {
+                true => finding
+                    .step("add replicas while all brokers are up", Command::SetReplicas(id.topic.clone(), wanted)),
                 false => finding
                     .step(format!("grow the cluster to {wanted} brokers and add replicas, or accept the outage"), None),
             }

@@ -1,5 +1,6 @@
 //! English phrases for the findings.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub(super) fn join(items: impl IntoIterator<Item = impl Display>) -> String {
 
 /// Returns `node 1` or `nodes 1 and 2`.
 pub(super) fn nodes(ids: &[i32]) -> String {
-    format!("{} {}", agree(ids.len(), "node", "nodes"), join(ids))
+    format!("{} {}", agree(ids.len(), "node", "nodes"), join(BTreeSet::from_iter(ids)))
 }
 
 /// Returns the form of a word that agrees with `amount`.

@@ -276,10 +276,10 @@ impl AdminClient {
         Ok(TransactionList { transactions, warnings: Vec::from_iter(warning) })
     }
 
-    /// Like [`AdminClient::open_transactions`], for one topic or for all that the caller may describe.
-    pub(crate) fn open_transactions_of(&self, topic: Option<&str>) -> AdminResult<TransactionList<OpenTransaction>> {
+    /// Returns the partitions of one topic, or of all that the caller may describe.
+    pub(crate) fn partitions_to_search(&self, topic: Option<&str>) -> AdminResult<Vec<TopicPartition>> {
         let topics = topic.map_or_else(|| self.topics(), |name| Ok(vec![self.topic(name)?]))?;
-        self.open_transactions(topics.iter().flat_map(|topic| topic.topic_partitions()).collect())
+        Ok(topics.iter().flat_map(|topic| topic.topic_partitions()).collect())
     }
 
     /// Sets the owner of each transaction, and removes those that have ended in the meantime.

@@ -117,6 +117,11 @@ pub(super) fn explain(ExplainArgs { name, subject, commit_interval, client }: Ex
     // The first finding about a single subject says more than the summary.
     let has_summary = explanation.healthy || explanation.subject == Subject::Cluster;
     client.print(&explanation, |it| render(it, has_summary, &client.connection_flags()));
+    // The missing facts may be all the partitions of the cluster or node.
+    let is_broad = matches!(explanation.subject, Subject::Cluster | Subject::Node(_));
+    if is_broad && explanation.healthy && !explanation.unknown.is_empty() {
+        return Err(format!("Cannot tell whether {} is healthy, because facts are missing", explanation.subject).into());
+    }
     health(explanation.healthy)
 }
 

@@ -101,7 +101,9 @@ fn name_partitions(partitions: &[TopicPartition]) -> String {
 }
 
 fn list_hanging(client: &ClientArgs, admin: &AdminClient, topic: Option<&str>) -> Outcome {
-    let mut list = admin.open_transactions_of(topic)?;
+    let partitions = admin.partitions_to_search(topic)?;
+    let searched = count(partitions.len(), "partition");
+    let mut list = admin.open_transactions(partitions)?;
     let mut undecided = list.transactions.iter().filter_map(|it| match &it.owner {
         Owner::Unknown(reason) => {
             Some(format!("The transaction of producer {} in {} may hang. {reason}", it.producer_id, it.partition))
@@ -122,7 +124,9 @@ fn list_hanging(client: &ClientArgs, admin: &AdminClient, topic: Option<&str>) -
             ]
         };
         match list.transactions.is_empty() {
-            true if list.warnings.is_empty() => "No transaction hangs.".to_owned(),
+            true if list.warnings.is_empty() => {
+                format!("No transaction hangs in the {searched} that you may describe.")
+            }
             true => String::new(),
             false => {
                 let head = ["PARTITION", "PRODUCER", "EPOCH", "FIRST OFFSET", "BLOCKED", "LAST RECORD"];

@@ -215,6 +215,8 @@ fn missing_permissions_are_named_and_never_taken_for_health() {
     stage.create("secret", &[&[0]], &[]);
     stage.allow_only(acl::TOPIC, "secret", acl::CREATE);
     cli.fails("explain secret-0", 1, "Describe on the topic secret");
+    cli.fails("cluster health --wait 1m", 1, "Describe on the topic secret");
+    cli.fails("explain node 0", 1, "Cannot tell whether node 0 is healthy");
     // The only visible reason against stopping is the quorum.
     assert!(cli.run("node ok-to-stop 0").expect_status(3).stdout.contains("Not checked: The state of 1 topic"));
     stage.create("orders", &[&[0]], &[]);
@@ -223,6 +225,7 @@ fn missing_permissions_are_named_and_never_taken_for_health() {
     expect(cli, "permission-missing", "explain orders-0", "");
     assert!(cli.ok("explain group billing").starts_with("Group billing is healthy"));
     cli.fails("cluster health", 1, "Describe on the cluster");
+    cli.fails("explain", 1, "Cannot tell whether the cluster is healthy");
 }
 
 /// Starts brokers whose only voter is node 0, so that the quorum survives the loss of all others.

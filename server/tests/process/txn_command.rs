@@ -16,7 +16,7 @@ fn a_known_transaction_is_fenced_and_only_a_hanging_one_gets_a_marker() {
     ["a", "b", "c", "d"].into_iter().for_each(|topic| stage.create(topic, &[&[0]], &[]));
     let (payments, refunds) =
         (stage.open_transaction("payments", &["a", "b"]), stage.open_transaction("refunds", &["d"]));
-    assert_eq!(cli.ok("txn list --hanging"), "No transaction hangs.\n");
+    assert_eq!(cli.ok("txn list --hanging"), "No transaction hangs in the 6 partitions that you may describe.\n");
     let lost = stage.hang_transaction("lost", "c");
 
     let table = cli.ok("txn list");
@@ -49,7 +49,7 @@ fn a_known_transaction_is_fenced_and_only_a_hanging_one_gets_a_marker() {
     }
     assert!(stage.stable_offset("c") >= 4 && stage.stable_offset("d") == 4);
     assert_ne!(stage.commit_transaction(&refunds), 0);
-    assert_eq!(cli.ok("txn list --hanging"), "No transaction hangs.\n");
+    assert_eq!(cli.ok("txn list --hanging"), "No transaction hangs in the 6 partitions that you may describe.\n");
 
     cli.fails("txn abort --partition c-7 --producer-id 1 --yes", 1, "has no partition 7");
     cli.fails("txn abort --partition c --producer-id 1", 2, "orders-3");

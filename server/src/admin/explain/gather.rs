@@ -104,7 +104,7 @@ struct Survey<'c> {
     facts: Facts,
     /// All visible topics, sorted by name.
     topics: Vec<TopicInfo>,
-    /// The reason why the quorum or the topics are unknown.
+    /// The reason why the quorum or some topics are unknown.
     essential_error: Option<AdminError>,
     /// False if a topic that the caller may not describe cannot matter.
     needs_all_topics: bool,
@@ -398,7 +398,7 @@ impl<'c> Survey<'c> {
             let errors = self.admin.find_topics(&names).unwrap_or_default().into_values().filter_map(Result::err);
             let denied: Vec<_> = errors.filter(|error| error.kind == ErrorKind::Denied).collect();
             let subject = format!("The state of {}", count(denied.len(), "topic"));
-            denied.into_iter().take(1).for_each(|error| _ = self.note::<()>(&subject, Err(error)));
+            denied.into_iter().take(1).for_each(|error| self.fail(&subject, error));
         }
     }
 
@@ -435,6 +435,10 @@ impl<'c> Survey<'c> {
         let operations = self.note("The operations", self.admin.operations()).map(|it| it.operations);
         self.facts.operations = operations.into_iter().flatten().filter(|it| !it.state.is_finished()).collect();
         self.facts.balance = self.note("The load of the nodes", self.admin.balance());
+        // A node that has just been decommissioned remains an observer of the quorum until it has exited.
+        for id in self.facts.balance.iter().flat_map(|it| &it.decommissioned) {
+            self.facts.nodes.retain(|other, node| other != id || node.address.is_some() || node.is_voter);
+        }
     }
 
     fn read_transactions(&mut self) {

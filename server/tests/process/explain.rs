@@ -23,9 +23,11 @@ use crate::cluster::Cluster;
 use crate::staging::{NO_VERIFICATION, OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, single_broker};
 
 /// The text that differs between runs, with its placeholder.
-const VOLATILE: [(&str, &str); 6] = [
+const VOLATILE: [(&str, &str); 7] = [
     (r"127\.[0-9.]+:[0-9]+", "<address>"),
     (r"[0-9]+ (ms|s|min|h)(?-u:\b)", "<time>"),
+    // An operation has an estimate only while it has recently made progress.
+    (", with about <time> to go", ""),
     (r"[0-9.]+ (B|KiB|MiB|GiB|TiB)(?-u:\b)", "<size>"),
     (r"[0-9,]+ records? per second", "<rate>"),
     (r"[0-9]+,[0-9]{3} records", "<many> records"),

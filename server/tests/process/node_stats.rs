@@ -30,7 +30,7 @@ fn send<'a, R: Request<'a>>(client: &mut Client, request: &R, version: i16) {
 
 fn batch(records: usize) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
-    (0..records).for_each(|_| _ = batch.append(-1, None, Some(&[7; 100]), &[]));
+    (0..records).for_each(|_| batch.append(-1, None, Some(&[7; 100]), &[]));
     batch.finish()
 }
 

@@ -98,7 +98,7 @@ impl Stage {
     }
 
     fn write(self, topic: &str, transactional_id: Option<&str>, mut batch: BatchBuilder, records: usize) {
-        (0..records).for_each(|_| _ = batch.append(-1, None, Some(&[b'#'; 100]), &[]));
+        (0..records).for_each(|_| batch.append(-1, None, Some(&[b'#'; 100]), &[]));
         let mut request = produce_request(batch.finish());
         request.topic_data[0].name = topic.to_owned().into();
         request.transactional_id = transactional_id.map(|id| id.to_owned().into());

@@ -185,10 +185,13 @@ fn take_varint(bytes: &mut &[u8]) -> i64 {
     }
 }
 
+/// Bytes without spare capacity.
+type ExactBytes = Box<[u8]>;
+
 /// A sorted map of byte strings, stored in prefix-compressed blocks.
 #[derive(Debug, Default)]
 struct PackedMap {
-    blocks: BTreeMap<Box<[u8]>, Box<[u8]>>,
+    blocks: BTreeMap<ExactBytes, ExactBytes>,
     /// Estimated memory of the blocks, in bytes.
     bytes: usize,
 }
@@ -254,7 +257,7 @@ impl PackedMap {
     }
 
     /// Removes the first block whose key is within `from`, and returns its key and entries.
-    fn take_block(&mut self, from: Bound<&[u8]>) -> Option<(Box<[u8]>, Box<[u8]>)> {
+    fn take_block(&mut self, from: Bound<&[u8]>) -> Option<(ExactBytes, ExactBytes)> {
         let first = self.blocks.range::<[u8], _>((from, Unbounded)).next()?.0.clone();
         let block = self.blocks.remove(&first)?;
         self.bytes -= BLOCK_OVERHEAD_BYTES + first.len() + block.len();

@@ -30,13 +30,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a new log start offset to become durable.
 const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time and first offset of each snapshot whose older records still exist, oldest first.
+type Snapshots = VecDeque<(Instant, i64)>;
+
 /// The waiting deletions of one core's coordinators.
 pub(crate) struct LogTrimmer {
     context: Rc<ShardContext>,
     deleter: Rc<RecordDeleter>,
     max_disk: Option<MaxDisk>,
-    /// By partition and leader epoch: each snapshot's time and first offset, oldest first. No queue is empty.
-    waiting: RefCell<BTreeMap<(PartitionId, i32), VecDeque<(Instant, i64)>>>,
+    /// By partition and leader epoch. No queue is empty.
+    waiting: RefCell<BTreeMap<(PartitionId, i32), Snapshots>>,
     /// True while the task runs, which it does only while deletions wait.
     is_running: Cell<bool>,
     scheduled: Notify,

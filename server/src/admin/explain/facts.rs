@@ -91,6 +91,8 @@ pub(super) struct PartitionFacts {
     pub electable: Option<Vec<i32>>,
     pub adding: Vec<i32>,
     pub removing: Vec<i32>,
+    /// True if an operation moves the partition. The replicas that it adds do not raise the minimum ISR size.
+    pub keeps_min_isr: bool,
     /// The configured `min.insync.replicas`.
     pub min_isr: Option<usize>,
     pub logs: BTreeMap<i32, LogFacts>,
@@ -121,7 +123,7 @@ pub(super) struct GroupFacts {
 impl PartitionFacts {
     /// Returns the smallest ISR with which the partition accepts `acks=all`. It never exceeds the number of replicas.
     pub(super) fn effective_min_isr(&self) -> Option<usize> {
-        Some(self.min_isr?.min(self.replicas.len()))
+        Some(self.min_isr?.min(self.replicas.len() - if self.keeps_min_isr { self.adding.len() } else { 0 }))
     }
 
     pub(super) fn is_below_min_isr(&self) -> bool {

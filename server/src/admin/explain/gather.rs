@@ -172,8 +172,8 @@ impl<'c> Survey<'c> {
     fn note<T>(&mut self, subject: &str, result: AdminResult<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
-            // The broker is Apache Kafka, which has nothing of the kind.
-            Err(error) if error.kind == ErrorKind::Unsupported && error.code.is_none() => return None,
+            // Apache Kafka, or a cluster that is not upgraded yet, has nothing of the kind.
+            Err(error) if error.kind == ErrorKind::Unsupported => return None,
             Err(error) => error,
         };
         if !self.facts.unknown.iter().any(|sentence| sentence.ends_with(&error.message)) {
@@ -305,6 +305,13 @@ impl<'c> Survey<'c> {
                 if let Some(state) = state.filter(|state| it.adding.iter().all(|id| state.replicas.contains(id))) {
                     (state.adding, state.removing) = (it.adding, it.removing);
                 }
+            }
+        }
+        if self.facts.partitions.values().any(|state| !state.adding.is_empty()) {
+            let operations = self.admin.operations().into_iter().flat_map(|it| it.operations);
+            for it in operations.flat_map(|it| it.moving) {
+                let state = self.facts.partitions.entry(TopicPartition::new(it.topic, it.partition));
+                state.and_modify(|state| state.keeps_min_isr = true);
             }
         }
         let (configs, brokers, admin) = (self.read_configs(), self.reachable_brokers(), self.admin);

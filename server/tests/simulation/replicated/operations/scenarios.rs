@@ -48,7 +48,7 @@ fn run(count: usize, test: impl FnOnce(&Scenario<'_>, &mut Nemesis<'_>)) {
     cluster.world.run_for(ms(3_000));
     test(&scenario, &mut nemesis);
     for broker in cluster.brokers() {
-        scenario.request::<bool>(OperationsRequest::Undrain { node: broker.node_id }).unwrap();
+        scenario.request::<bool>(OperationsRequest::Undrain { node: broker.node_id }).expect("the request is valid");
     }
     nemesis.quiesce();
     sweep(&cluster, &clients);
@@ -83,11 +83,11 @@ impl Scenario<'_> {
     }
 
     fn start(&self, goal: Goal, throttle: Option<u64>) -> u64 {
-        self.request::<Started>(OperationsRequest::Start { goal, throttle }).unwrap().operation.id
+        self.request::<Started>(OperationsRequest::Start { goal, throttle }).expect("the request is valid").operation.id
     }
 
     fn report(&self) -> BalanceReport {
-        self.request(OperationsRequest::Balance).unwrap()
+        self.request(OperationsRequest::Balance).expect("the request is valid")
     }
 
     fn node(&self, id: i32) -> NodeLoad {
@@ -99,7 +99,7 @@ impl Scenario<'_> {
     fn wait(&self, id: u64, condition: impl Fn(&OperationStatus) -> bool) -> OperationStatus {
         let deadline = self.cluster.world.now() + ms(90_000);
         loop {
-            let list: OperationList = self.request(OperationsRequest::List).unwrap();
+            let list: OperationList = self.request(OperationsRequest::List).expect("the request is valid");
             let status = list.operations.into_iter().find(|it| it.id == id).expect("the operation is listed");
             if condition(&status) {
                 return status;
@@ -133,8 +133,9 @@ fn a_decommission_survives_its_controller_and_keeps_the_node_out() {
     run(4, |it, nemesis| {
         let controller = it.controller();
         let node = controller % 3 + 1;
-        let plan: Plan =
-            it.request(OperationsRequest::Plan { goal: Goal::Decommission { node }, throttle: None }).unwrap();
+        let plan: Plan = it
+            .request(OperationsRequest::Plan { goal: Goal::Decommission { node }, throttle: None })
+            .expect("the request is valid");
         assert!(plan.move_count == 2 && plan.bytes > 100_000 && plan.vote_goes_to == Some(4), "{plan:?}");
         let id = it.start(Goal::Decommission { node }, SLOW);
         it.wait_until_copying(id);
@@ -186,7 +187,7 @@ fn a_decommission_is_cancelled_after_its_target_has_died() {
         it.wait_until_copying(id);
         it.kill(4);
         for _ in 0..2 {
-            let status: OperationStatus = it.request(OperationsRequest::Cancel { id }).unwrap();
+            let status: OperationStatus = it.request(OperationsRequest::Cancel { id }).expect("the request is valid");
             assert_eq!(status.state, OperationState::Cancelled);
         }
         it.cluster.world.run_for(ms(7_000));
@@ -205,7 +206,7 @@ fn a_rebalance_survives_its_controller_and_gives_up_on_a_dead_target() {
         let id = it.start(Goal::Rebalance, SLOW);
         it.wait_until_copying(id);
         it.kill(4);
-        assert!(it.wait_until_done(id).reason.unwrap().contains("Node 4 is down"));
+        assert!(it.wait_until_done(id).reason.expect("the operation waited").contains("Node 4 is down"));
         assert_eq!(it.node(4).replicas, 0);
 
         nemesis.start_all();
@@ -263,7 +264,8 @@ fn writes_continue_while_a_partition_grows_to_its_min_insync_replicas() {
         let before = it.clients.known.borrow().acknowledged;
         it.cluster.world.run_for(ms(3_000));
         assert!(it.clients.known.borrow().acknowledged > before + 100);
-        it.request::<OperationStatus>(OperationsRequest::SetThrottle { id, throttle: 0 }).unwrap();
+        it.request::<OperationStatus>(OperationsRequest::SetThrottle { id, throttle: 0 })
+            .expect("the request is valid");
         it.wait_until_done(id);
     });
 }
@@ -276,10 +278,10 @@ fn the_automatic_balancer_fills_an_empty_node() {
         for name in ["a", "b", "c"] {
             it.client(0).retry(async move |clients, router, _| clients.create(router, name).await);
         }
-        it.request::<bool>(OperationsRequest::Undrain { node: 4 }).unwrap();
+        it.request::<bool>(OperationsRequest::Undrain { node: 4 }).expect("the request is valid");
         it.client(0).set_config(super::BROKER_RESOURCE, "", super::AUTOMATIC, "true");
         it.cluster.world.run_for(ms(28_000));
-        let list: OperationList = it.request(OperationsRequest::List).unwrap();
+        let list: OperationList = it.request(OperationsRequest::List).expect("the request is valid");
         assert!(list.operations[0].is_automatic && list.operations[0].state == OperationState::Done, "{list:?}");
         assert!(it.node(4).replicas >= 5 && it.node(4).bytes == 0, "{:?}", it.report());
     });
@@ -293,7 +295,7 @@ fn a_single_node_refuses_or_has_nothing_to_do() {
         assert!(start(Goal::Decommission { node: 1 }).unwrap_err().contains("only broker"));
         let topics = vec![Topic::Kept.name().to_owned()];
         assert!(start(Goal::SetReplicas { topics, replicas: 3 }).unwrap_err().contains("needs 3 node"));
-        assert_eq!(start(Goal::Rebalance).unwrap().operation.state, OperationState::Done);
+        assert_eq!(start(Goal::Rebalance).expect("the request is valid").operation.state, OperationState::Done);
         assert!(!it.report().is_skewed && it.node(1).bytes > 0 && it.node(1).free_bytes.is_some());
     });
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use engine::controller::operations::api::{Goal, NodeChange, OperationState, OperationStatus, PartitionMove, Plan};
+use engine::protocol::ErrorCode;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
@@ -99,6 +100,14 @@ fn perform(
                 return Err("--throttle needs a Corelog cluster, whose controller ends the throttle by itself".into());
             }
             (admin.plan_reassignments(&topics[0], *replicas)?, false)
+        }
+        // A script may repeat the command after losing the tool.
+        (Err(error), Goal::Decommission { node })
+            if error.code == Some(ErrorCode::BrokerIdNotRegistered)
+                && admin.balance().is_ok_and(|report| report.decommissioned.contains(node)) =>
+        {
+            let summary = format!("Node {node} has been decommissioned already.");
+            return Ok(Report { dry_run: confirm.dry_run, plan: Plan::default(), operation: None, summary });
         }
         (plan, _) => (plan?, true),
     };

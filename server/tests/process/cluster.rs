@@ -125,10 +125,11 @@ impl Cluster {
         self.await_exit(number);
     }
 
-    pub(crate) fn await_exit(&mut self, number: u8) {
+    pub(crate) fn await_exit(&mut self, number: u8) -> std::process::ExitStatus {
         let node = self.nodes.get_mut(&number).expect("the node was started");
-        await_some("the process to exit", || node.try_wait().expect("the process status is available"));
+        let status = await_some("the process to exit", || node.try_wait().expect("the process status is available"));
         self.nodes.remove(&number);
+        status
     }
 
     pub(crate) fn lose_disk(&mut self, number: u8) {

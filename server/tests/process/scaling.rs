@@ -1,9 +1,12 @@
 //! Tests the commands of server/docs/scaling.md. scripts/chaos/scaling.sh runs the whole procedures under load.
 
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
 use serde_json::{Value, json};
 
-use crate::broker::await_some;
+use crate::broker::{Broker, Folder, await_some, command};
 use crate::cli::{Cli, Ran};
+use crate::client::Client;
 use crate::cluster::{Cluster, is_healthy};
 
 /// Starts the nodes `0..count`, of which `voters` are controllers.
@@ -121,4 +124,46 @@ fn the_tool_outlasts_the_controller_and_its_only_bootstrap_broker() {
     other.ok(&format!("cluster moves {id} --throttle 0"));
     Ran::from(tool.wait_with_output().unwrap()).expect_status(0);
     await_column(&other, "replicas", json!([1, 1, 1]));
+}
+
+#[test]
+fn a_decommissioned_node_exits_successfully_at_every_start() {
+    let (mut cluster, cli) = start(93, 2, &[0]);
+    cli.ok("topic create t --partitions 2 --replicas 1");
+    cli.ok("node decommission 1 --yes");
+    assert!(cluster.await_exit(1).success() && !cluster.log(1).contains("ERROR"), "{}", cluster.log(1));
+    assert!(cli.ok("node decommission 1 --yes").contains("decommissioned already"));
+    await_column(&cli, "id", json!([0]));
+    cluster.start(1, &[]);
+    assert!(cluster.await_exit(1).success() && cluster.log(1).contains("was decommissioned"), "{}", cluster.log(1));
+    cli.ok("node undrain 1");
+    cluster.restart(1);
+    await_nodes(&cluster, 2);
+}
+
+#[test]
+fn changes_need_alter_on_the_cluster_and_are_audited() {
+    let folder = Folder::new("operations-acls");
+    let mut command = command(&folder);
+    command.args(["--listen", "127.0.0.1:0", "--metrics", "off", "--audit-log"]).arg(folder.path("audit"));
+    command.args(["--set", "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"]);
+    command.args(["--set", "allow.everyone.if.no.acl.found=true"]);
+    let broker = Broker::spawn(&folder, &mut command).expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let mut ask = |request: Value| {
+        let body = request.to_string().into_bytes().into();
+        let read = |response: CorelogOperationsResponse<'_>| ErrorCode::from_code(response.error_code);
+        client.request(&CorelogOperationsRequest { body }, 0, read).expect("a response").expect("a known error code")
+    };
+    let (plan, start) = (json!({"plan": {"goal": "rebalance"}}), json!({"start": {"goal": "rebalance"}}));
+    assert_eq!([ask(start.clone()), ask(json!("unknown"))], [ErrorCode::None, ErrorCode::InvalidRequest]);
+    let audit = || std::fs::read_to_string(folder.path("audit")).ok();
+    await_some("the audit line", || audit().filter(|lines| lines.contains("start the rebalance")));
+
+    Cli::new(broker.address).ok("acl set --user ANONYMOUS --cluster --operation describe");
+    assert_eq!([ask(plan), ask(json!("list")), ask(json!("balance"))], [ErrorCode::None; 3]);
+    let throttle = json!({"set_throttle": {"id": 1, "throttle": 1}});
+    for change in [start, json!({"cancel": {"id": 1}}), json!({"undrain": {"node": 0}}), throttle] {
+        assert_eq!(ask(change), ErrorCode::ClusterAuthorizationFailed);
+    }
 }

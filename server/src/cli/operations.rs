@@ -70,17 +70,7 @@ struct Report {
 
 /// Shows the plan for `goal`, asks for confirmation, runs the operation and prints its result.
 pub(super) fn run(client: &ClientArgs, goal: &Goal, args: MoveArgs, confirm: ConfirmArgs) -> Outcome {
-    let admin = client.connect()?;
-    let result = perform(client, &admin, goal, args, confirm);
-    // A script may repeat the command after the operation has finished without it.
-    if let (Err(_), Goal::Decommission { node }) = (&result, goal)
-        && admin.balance().is_ok_and(|report| report.decommissioned.contains(node))
-    {
-        let summary = format!("Node {node} has been decommissioned.");
-        client.print(&serde_json::json!({ "summary": summary }), |_| summary.clone());
-        return SUCCESS;
-    }
-    let report = result?;
+    let report = perform(client, &client.connect()?, goal, args, confirm)?;
     client.print(&report, |report| report.summary.clone());
     report.operation.as_ref().map_or(SUCCESS, outcome)
 }

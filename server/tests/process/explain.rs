@@ -343,6 +343,26 @@ fn replicas_move_and_nodes_leave() {
 }
 
 #[test]
+fn adding_replicas_up_to_the_min_isr_is_no_outage() {
+    let cluster = brokers(114, 2);
+    let (cli, stage) = (cluster.cli(0), Stage(cluster.client_address(0)));
+    stage.create("orders", &[&[0]], &[("min.insync.replicas", "2")]);
+    fill(stage, "orders");
+    cli.ok("topic alter orders --replicas 2 --throttle 10KiB/s --detach --yes");
+    await_some("the move", || cli.run("explain orders-0").stdout.contains("is being moved").then_some(()));
+    stage.produce("orders", 1);
+    cli.ok("explain orders-0");
+    cli.ok("cluster health");
+}
+
+#[test]
+fn a_cluster_that_has_no_operations_yet_is_healthy() {
+    let folder = Folder::new("explain-old-version");
+    let broker = single_broker(&folder, &[["--set", "corelog.version.max=4"]]);
+    assert!(Cli::new(broker.address).ok("explain").starts_with("The cluster is healthy"));
+}
+
+#[test]
 fn voters_fail() {
     let mut cluster = Cluster::of_three(112, &[0, 1, 2]);
     let cli = &cluster.cli(0);

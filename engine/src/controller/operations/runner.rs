@@ -222,7 +222,11 @@ impl Run {
         let has_news = has_completed || !start.is_empty() || !revert.is_empty();
         let is_recount = !self.needs_plan && queued != operation.progress.queued;
         // Without a plan, the recorded estimate is the best one.
-        let queued = if self.needs_plan && self.queue.is_empty() { operation.progress.queued } else { queued };
+        let mut queued = if self.needs_plan && self.queue.is_empty() { operation.progress.queued } else { queued };
+        for id in &revert {
+            queued.moves += 1;
+            queued.bytes += image.operations.moves[&(id.topic_id, id.partition)].bytes;
+        }
         (has_news || is_recount).then_some(Step::Advance { id: operation.id, start, revert, queued })
     }
 

@@ -388,6 +388,7 @@ fn moves_are_reverted_before_they_fill_a_disk() {
     it.free_bytes = GIB;
     it.tick(SECOND);
     assert!(it.status(id).moving.is_empty());
+    assert_eq!(it.status(id).moves_total, 20, "reverted moves remain to be done");
     it.tick(SECOND);
     assert!(it.status(id).reason.unwrap().contains("does not fit"));
     it.free_bytes = 900 * GIB;

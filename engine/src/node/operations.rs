@@ -9,7 +9,7 @@ use crate::controller::operations::load::{LoadReport, Loads};
 use crate::controller::operations::status::Notes;
 use crate::controller::operations::{View, checks};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::YieldBudget;
+use crate::io::{DiskSpace, YieldBudget};
 use crate::protocol::{ApiError, ErrorCode};
 use crate::shard::message::{Reply, Request};
 
@@ -63,26 +63,35 @@ impl Core {
             let Reply::LogSizes(logs) = reply.await? else { return None };
             sizes.extend(logs.into_iter().map(|log| (log.id, log.bytes)));
         }
-        Some(LoadReport::new(self.disk_space(sizes.iter().map(|(_, bytes)| bytes).sum()).await, sizes))
+        let disks = self.disks().await.unwrap_or_default();
+        let total = (!disks.is_empty()).then(|| self.usable_space(&disks, sizes.iter().map(|(_, bytes)| bytes).sum()));
+        let of_each = disks.iter().map(|disk| self.usable_space(&[*disk], 0).1);
+        let max_replica_bytes = of_each.max().filter(|_| disks.len() > 1);
+        Some(LoadReport { max_replica_bytes, ..LoadReport::new(total, sizes) })
     }
 
-    /// Returns the capacity and the free space of the data directories that accept partitions, within `--max-disk`.
-    /// `log_bytes` is the size of all replicas.
-    async fn disk_space(&self, log_bytes: u64) -> Option<(u64, u64)> {
+    /// Measures the disks of the data directories that accept partitions.
+    async fn disks(&self) -> Option<Vec<DiskSpace>> {
         let (config, mut disks) = (self.config(), BTreeMap::new());
         for path in &config.data_dirs[..config.data_dirs.len() - config.retired_dirs] {
             let space = self.io().disk_space(path).await.ok()?;
             disks.insert(space.id, space);
         }
-        let capacity: u64 = disks.values().map(|disk| disk.bytes).sum();
-        let free: u64 = disks.values().map(|disk| disk.bytes_available).sum();
-        let (limit, used) = match config.max_disk {
-            None => return Some((capacity, free)),
-            Some(MaxDisk::Bytes(limit)) => (limit, log_bytes + config.journal_bytes),
+        Some(disks.into_values().collect())
+    }
+
+    /// Returns the capacity and the free space of `disks` together, within `--max-disk`. `log_bytes` is the size of
+    /// their replicas.
+    fn usable_space(&self, disks: &[DiskSpace], log_bytes: u64) -> (u64, u64) {
+        let capacity: u64 = disks.iter().map(|disk| disk.bytes).sum();
+        let free: u64 = disks.iter().map(|disk| disk.bytes_available).sum();
+        let (limit, used) = match self.config().max_disk {
+            None => return (capacity, free),
+            Some(MaxDisk::Bytes(limit)) => (limit, log_bytes + self.config().journal_bytes),
             Some(percent @ MaxDisk::Percent(_)) => (percent.bytes_on(capacity), capacity.saturating_sub(free)),
         };
         // Beyond the low-water mark, the broker would delete old records to make space for the new replica.
         let limit = MaxDisk::low_water(limit).min(capacity);
-        Some((limit, free.min(limit.saturating_sub(used))))
+        (limit, free.min(limit.saturating_sub(used)))
     }
 }

@@ -196,11 +196,13 @@ impl<'a> Layout<'a> {
         self.partitions[partition].replicas.iter().filter(|replica| self.brokers[**replica].rack == rack).count()
     }
 
-    /// Returns the bytes that `broker` can still take if `reserve_percent` of its disk stays free.
+    /// Returns the size of the largest replica that `broker` can still take if `reserve_percent` of its disk stays free.
     pub(super) fn space(&self, broker: usize, reserve_percent: u64) -> u64 {
         let broker = &self.brokers[broker];
         let reserve = |disk: Disk| (disk.capacity / 100 * reserve_percent).min(self.max_reserve);
-        let space = |disk: Disk| disk.free.saturating_sub(reserve(disk) + broker.incoming);
+        let space = |disk: Disk| {
+            disk.free.saturating_sub(reserve(disk) + broker.incoming).min(disk.max_replica.unwrap_or(u64::MAX))
+        };
         broker.disk.map_or(u64::MAX, space)
     }
 

@@ -71,6 +71,8 @@ pub struct Disk {
     pub capacity: u64,
     /// Unused bytes, less those that running reassignments will still write.
     pub free: u64,
+    /// The size of the largest replica that fits on one of the broker's disks, in bytes. `None` if it has one disk.
+    pub max_replica: Option<u64>,
 }
 
 /// A partition as the balancer sees it.

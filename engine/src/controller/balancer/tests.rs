@@ -210,7 +210,11 @@ fn impossible_goals_are_refused_with_their_cause() {
     assert_eq!(refusal(&cluster, set(0)), Refusal::NoReplicas);
     assert_eq!(refusal(&cluster, set(4)), Refusal::TooFewBrokers { partition: 0, needed: 4, available: 3 });
 
-    cluster.brokers[2].disk = Some(Disk { capacity: 1000 * MIB, free: 149 * MIB });
+    cluster.brokers[2].disk = Some(Disk { capacity: 1000 * MIB, free: 900 * MIB, max_replica: Some(90 * MIB) });
+    let on_no_disk = Refusal::NoSpace { partition: 0, bytes: 100 * MIB, broker: 2, available: 90 * MIB };
+    assert_eq!(refusal(&cluster, Goal::Evacuate(0)), on_no_disk);
+
+    cluster.brokers[2].disk = Some(Disk { capacity: 1000 * MIB, free: 149 * MIB, max_replica: None });
     let no_space = Refusal::NoSpace { partition: 0, bytes: 100 * MIB, broker: 2, available: 99 * MIB };
     assert_eq!(refusal(&cluster, Goal::Evacuate(0)), no_space);
     assert!(no_space.message(|index| format!("orders-{index}")).starts_with("Partition orders-0 (100 MiB) does not"));
@@ -314,7 +318,7 @@ fn random_cluster(rng: &mut Rng) -> Cluster {
         if has_faults {
             let states = [BrokerState::Drained, BrokerState::Leaving, BrokerState::Down];
             broker.state = states.get(rng.below(15) as usize).copied().unwrap_or(BrokerState::Eligible);
-            broker.disk = Some(Disk { capacity: 10_000 * MIB, free: rng.below(10_000 * MIB) });
+            broker.disk = Some(Disk { capacity: 10_000 * MIB, free: rng.below(10_000 * MIB), max_replica: None });
         }
         cluster.brokers.push(broker);
     }

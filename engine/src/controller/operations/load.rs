@@ -18,6 +18,8 @@ const MAX_REPORTED_REPLICAS: usize = 250_000;
 pub struct LoadReport {
     /// The capacity and the free space of the data directories, in bytes. `None` if they could not be measured.
     pub disk: Option<(u64, u64)>,
+    /// The free space of the emptiest disk in bytes, if the broker has several. A replica must fit on one disk.
+    pub max_replica_bytes: Option<u64>,
     /// The size of each replica in bytes, sorted by partition. Empty replicas are omitted.
     pub sizes: Vec<(PartitionId, u64)>,
 }
@@ -31,7 +33,7 @@ impl LoadReport {
             sizes.truncate(MAX_REPORTED_REPLICAS);
         }
         sizes.sort_unstable();
-        LoadReport { disk, sizes }
+        LoadReport { disk, max_replica_bytes: None, sizes }
     }
 }
 

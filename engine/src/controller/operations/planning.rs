@@ -127,7 +127,12 @@ impl View<'_> {
                 _ => BrokerState::Eligible,
             };
             let promised = incoming.get(&broker.id).copied().unwrap_or(0);
-            let disk = |(capacity, free): (u64, u64)| balancer::Disk { capacity, free: free.saturating_sub(promised) };
+            let max_replica = loads.0.get(&broker.id).and_then(|report| report.max_replica_bytes);
+            let disk = |(capacity, free): (u64, u64)| balancer::Disk {
+                capacity,
+                free: free.saturating_sub(promised),
+                max_replica,
+            };
             balancer::Broker { id: broker.id, rack: broker.rack.clone(), state, disk: loads.disk(broker.id).map(disk) }
         });
         let options = match is_automatic {

@@ -25,6 +25,7 @@ use engine::protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
 };
 use engine::protocol::messages::end_txn::EndTxnRequest;
+use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use engine::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
@@ -32,7 +33,6 @@ use engine::protocol::messages::incremental_alter_configs::{
 use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
 use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use engine::protocol::messages::list_groups::ListGroupsRequest;
-use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use engine::protocol::messages::read_share_group_state::{
     PartitionData as ReadPartition, ReadShareGroupStateRequest, ReadStateData,
@@ -384,6 +384,7 @@ fn share_state_log_is_pruned_and_survives_power_loss() {
         ("share.coordinator.state.topic.prune.interval.ms", "5000"),
         ("share.coordinator.cold.partition.snapshot.interval.ms", "5000"),
         ("share.coordinator.snapshot.update.records.per.snapshot", "5"),
+        ("internal.topic.min.retention.ms", "0"),
     ];
     let (broker, topic) = broker_with(21, 2, 60, &[EARLIEST, ("share.session.timeout.ms", "45000")], &configs);
     // Partition 1 is initialized and then stays idle.
@@ -419,16 +420,16 @@ fn share_state_log_is_pruned_and_survives_power_loss() {
     });
 }
 
-/// Returns the start and end offsets of a topic's partition 0.
+/// Returns the first retained offset and the end offset of an internal topic's partition 0.
 async fn bounds(client: &mut Client, name: &'static str) -> (i64, i64) {
-    let mut offsets = Vec::new();
-    for timestamp in [-2, -1] {
-        let partition = ListOffsetsPartition { timestamp, ..Default::default() };
-        let topic = ListOffsetsTopic { name: name.into(), partitions: vec![partition] };
-        let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
-        offsets.push(client.request(&request, 7).await.topics[0].partitions[0].offset);
-    }
-    (offsets[0], offsets[1])
+    let partitions = vec![FetchPartition { partition_max_bytes: 1, ..Default::default() }];
+    let topics = vec![FetchTopic { topic: name.into(), partitions, ..Default::default() }];
+    let response = client.request(&FetchRequest { max_bytes: 1 << 20, topics, ..Default::default() }, 12).await;
+    let found = &response.responses[0].partitions[0];
+    let bytes: Vec<u8> = found.records.iter().flat_map(|records| records.slices()).flatten().copied().collect();
+    let first = engine::record::batches(&bytes).flatten().next().expect("a fetch below the end returns a batch");
+    // An empty batch stands for the last deleted record.
+    (first.base_offset() + i64::from(first.record_count() == 0), found.high_watermark)
 }
 
 #[test]

@@ -118,8 +118,8 @@ def grow_to_three(cluster):
     for topic in (TOPIC, ARCHIVE):
         cluster.run(f"topic alter {topic} --replicas 3 --yes")
     cluster.run("cluster rebalance --yes")
-    status = cluster.wait_until_healthy()
-    require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
+    is_replicated = lambda status: all(it["replicas"] == status["partitions"] for it in status["nodes"])
+    wait_for("the internal topics to gain their replicas", lambda: is_replicated(cluster.wait_until_healthy()))
 
 
 def add_node(cluster, node, rebalance):

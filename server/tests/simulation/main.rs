@@ -268,6 +268,11 @@ mod cluster_seeds {
     }
 
     #[test]
+    fn decommissioned_node_stops_although_its_id_is_freed_at_once() {
+        assert_eq!(run_seeds(OPERATIONS, 116..117, 1).failures(), Vec::<String>::new());
+    }
+
+    #[test]
     fn tiered_records_survive_store_faults() {
         check_workload(TIERED, 8);
     }

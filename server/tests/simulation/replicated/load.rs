@@ -63,6 +63,8 @@ pub(super) struct Clients {
     pub runs_admin: Cell<bool>,
     changes_voters: bool,
     pub voter_changes: Cell<u64>,
+    /// The nodes whose decommission the random operator has requested.
+    pub decommissioned: RefCell<Vec<i32>>,
     pub known: RefCell<ClientHistory>,
     pub deliveries: RefCell<Deliveries>,
     /// State shared by the group members.
@@ -92,6 +94,7 @@ impl Clients {
             loses_disks: replication_factors.0 > 1 && rng.one_in(2),
             changes_voters: !rng.one_in(3) && brokers > 1,
             runs_admin: Cell::new(true),
+            decommissioned: RefCell::default(),
             voter_changes: Cell::new(0),
             known: RefCell::default(),
             deliveries: RefCell::default(),

@@ -149,8 +149,13 @@ impl<'a> Nemesis<'a> {
                     || reason.contains("older copy")
             };
             let (id, failures) = (broker.node_id, broker.take_failures());
+            // If the id is freed at once, the node sees only that it is no longer registered.
+            let is_decommission = |reason: &&String| {
+                reason.contains("was decommissioned")
+                    || (reason.contains("no longer registered") && self.clients.decommissioned.borrow().contains(&id))
+            };
             assert_eq!(
-                failures.iter().find(|reason| !is_disk_error(reason) && !reason.contains("was decommissioned")),
+                failures.iter().find(|reason| !is_disk_error(reason) && !is_decommission(reason)),
                 None,
                 "broker {id}, after {:?}",
                 self.tally

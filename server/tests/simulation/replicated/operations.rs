@@ -108,6 +108,9 @@ async fn act(clients: &Clients, router: &mut Router, history: &History) -> Resul
         }
         _ => Goal::Rebalance,
     };
+    if let Goal::Decommission { node } = goal {
+        clients.decommissioned.borrow_mut().push(node);
+    }
     attempt(router, OperationsRequest::Start { goal, throttle }).await
 }
 

@@ -26,7 +26,8 @@ struct Scenario<'a> {
 }
 
 /// Runs `test` on `count` brokers, and then checks every replica. The first three brokers are voters, and hold the two
-/// partitions, which grow by about 20 kB per second. The leaders are the brokers 1 and 2. A single broker runs in single-node mode.
+/// partitions, which grow by about 20 kB per second. The leaders are the brokers 1 and 2. A single broker runs in
+/// single-node mode.
 fn run(count: usize, test: impl FnOnce(&Scenario<'_>, &mut Nemesis<'_>)) {
     crate::init_logging();
     let mut rng = TestRng::new(1, 0);

@@ -134,6 +134,8 @@ impl Report {
             FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.corrupts_disk,
             FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.corrupts_disk,
             FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.corrupts_disk,
+            // The operations workload does not inject these.
+            FaultClass::NoDescriptors | FaultClass::NoMemory => self.kind.test != crate::OPERATIONS.test,
             // Only the injection tests use planned faults.
             FaultClass::Planned => false,
             _ => true,

@@ -102,7 +102,7 @@ impl AdminClient {
     }
 }
 
-/// What a cluster did between two readings. Rates are per second.
+/// The activity of a cluster between two readings. Rates are per second.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Activity {
     pub nodes: Vec<NodeActivity>,

@@ -1,4 +1,4 @@
-//! What a log knows about a consumer's lag without I/O: the age of a record, and how near it is to deletion.
+//! Computes the age of a record and its distance from deletion, for consumer lag. Does no I/O.
 
 use std::ops::Range;
 

@@ -220,7 +220,7 @@ impl AppendTimeIndex {
         }
     }
 
-    /// Gives up accuracy until at most `max_len` spans are left.
+    /// Merges spans, at the cost of accuracy, until at most `max_len` spans are left.
     fn coarsen(&mut self, now_s: u32, max_len: usize) {
         let mut slack = 1;
         while self.times.spans.len() > max_len.max(1) {

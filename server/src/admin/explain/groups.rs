@@ -199,7 +199,7 @@ impl Group<'_> {
             "PreparingRebalance" => "every member to rejoin, which a member does only when it polls",
             "CompletingRebalance" => "the group's leader to send the assignment",
             "Assigning" => "the new assignment to be computed",
-            _ => "members to give up partitions, which a member does only when it polls",
+            _ => "members to release partitions, which a member does only when it polls",
         };
         let details = [
             format!("In the state {state}, the coordinator waits for {waits_for}."),

@@ -302,7 +302,7 @@ impl Node<'_> {
             let led: Vec<_> = self.partitions.iter().filter(|it| it.state.leader == Some(id)).map(|it| it.id).collect();
             Finding::new(
                 Cause::NodeDrained,
-                format!("Node {id} is drained: it gives up its leaderships and gets no new replicas."),
+                format!("Node {id} is drained: it transfers its leaderships and gets no new replicas."),
             )
             .details(
                 (!led.is_empty())

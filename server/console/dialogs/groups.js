@@ -1,0 +1,98 @@
+// Dialogs that reset the offsets of a group and delete a group.
+
+import { ActionDialog } from '../components/dialog.js';
+import { Input, OFFSET_INPUT, PARTITIONS_INPUT, positionText, Select, TIME_INPUT, useForm } from '../components/form.js';
+import { Notice } from '../components/states.js';
+import { column, numberColumn, Table, textColumn } from '../components/table.js';
+import { Message, Muted, Name, Text } from '../components/text.js';
+import { path, request } from '../lib/api.js';
+import * as commands from '../lib/commands.js';
+import { count, number } from '../lib/format.js';
+import { navigate } from '../lib/router.js';
+import { html } from '../lib/ui.js';
+
+const MAX_SHOWN_CHANGES = 200;
+const TARGETS = [
+  ['earliest', 'Earliest'], ['latest', 'Latest'], ['time', 'Time'], ['offset', 'Offset'], ['shift', 'Shift'],
+];
+const POSITION_INPUTS = {
+  time: { ...TIME_INPUT, label: 'Time' },
+  offset: { ...OFFSET_INPUT, label: 'Offset' },
+  shift: { label: 'Shift', pattern: '[+\\-]\\d+', placeholder: '+100 or -100', title: '+100 or -100', required: true },
+};
+
+const difference = (one, other) => BigInt(one) - BigInt(other);
+
+function shiftText(shift) {
+  if (shift === 0n) return 'None';
+  return shift > 0 ? `Skips ${number(shift)}` : `Rereads ${number(-shift)}`;
+}
+
+function effect({ old, new: offset, is_clamped }) {
+  const text = old === null ? 'New offset' : shiftText(difference(offset, old));
+  return html`${text}${is_clamped && html` <${Muted}>(limited to the log)<//>`}`;
+}
+
+const OffsetPlan = ({ plan: { changes, conflict } }) => html`
+  ${conflict && html`<${Notice} tone="warning"><${Message} value=${conflict.message} /><//>`}
+  <${Table} label="New offsets" rows=${changes.slice(0, MAX_SHOWN_CHANGES)} columns=${[
+    textColumn('Topic', '30%', (it) => html`<${Name} value=${it.topic} />`),
+    numberColumn('Partition', (it) => it.partition),
+    numberColumn('Old', (it) => number(it.old)),
+    numberColumn('New', (it) => number(it.new)),
+    numberColumn('New lag', (it) => number(difference(it.end, it.new))),
+    column('Effect', effect),
+  ]} />
+  ${changes.length > MAX_SHOWN_CHANGES && html`
+    <p class="hint">These are the first ${MAX_SHOWN_CHANGES} of ${count(changes.length, 'change')}.</p>`}`;
+
+export function ResetOffsetsDialog({ group }) {
+  const [values, field, change] = useForm({ target: 'earliest', position: '', topic: '', partitions: '' });
+  const positionInput = POSITION_INPUTS[values.target];
+  const query = {
+    to: positionInput ? positionText(values.position) : values.target,
+    topic: values.topic,
+    partitions: values.topic && values.partitions.replaceAll(' ', ''),
+  };
+  const target = path`/groups/${group.name}/offsets`;
+  const preview = {
+    input: query,
+    load: () => request('GET', `${target}/preview`, { query }),
+    render: (plan) => html`<${OffsetPlan} plan=${plan} />`,
+    canApply: (plan) => !plan.conflict && plan.changes.length > 0,
+  };
+  async function apply(plan) {
+    const changes = plan.changes.map(({ end, is_clamped, ...offsets }) => offsets);
+    await request('PATCH', target, { body: { changes } });
+    return `Changed ${count(changes.length, 'offset')} of group ${group.name}.`;
+  }
+  return html`
+    <${ActionDialog} title="Reset offsets" action="Apply" isWide isDangerous command=${commands.seek(group.name, query)}
+      preview=${preview} apply=${apply}>
+      <p>The consumers of the group must be stopped. Nothing changes if the group commits after the preview.</p>
+      <div class="field-row">
+        <${Select} label="Reset to" options=${TARGETS} value=${values.target}
+          onChange=${(it) => change({ target: it, position: '' })} />
+        ${positionInput && html`<${Input} key=${values.target} ...${positionInput} ...${field('position')} />`}
+      </div>
+      <div class="field-row">
+        <${Select} label="Topic" options=${[['', 'All topics'], ...group.topics]} ...${field('topic')} />
+        <${Input} label="Partitions" ...${PARTITIONS_INPUT} disabled=${!values.topic} ...${field('partitions')} />
+      </div>
+    <//>`;
+}
+
+export function DeleteGroupDialog({ group: { name, members } }) {
+  async function apply() {
+    await request('DELETE', path`/groups/${name}`);
+    navigate('#/groups');
+    return `Deleted group ${name}.`;
+  }
+  return html`
+    <${ActionDialog} title="Delete the group" action="Delete" isDangerous isReady=${members === 0}
+      command=${commands.deleteGroup(name)} apply=${apply}>
+      <p>This deletes <strong><${Text} value=${name} /></strong> with its committed offsets. It cannot be undone.</p>
+      ${members > 0 && html`
+        <${Notice} tone="warning">The group has ${count(members, 'member')}. Stop its consumers first.<//>`}
+    <//>`;
+}

@@ -1,0 +1,114 @@
+// Dialogs that create, alter and delete a topic.
+
+import { ActionDialog } from '../components/dialog.js';
+import { Input, namedPairs, optionalNumber, Pairs, useForm } from '../components/form.js';
+import { Notice } from '../components/states.js';
+import { Table, textColumn } from '../components/table.js';
+import { Muted, Name, Text } from '../components/text.js';
+import { path, request } from '../lib/api.js';
+import * as commands from '../lib/commands.js';
+import { configWithUnit, count } from '../lib/format.js';
+import { links, navigate } from '../lib/router.js';
+import { html } from '../lib/ui.js';
+
+const MAX_PARTITIONS = 2 ** 31 - 1;
+const UNITS_HINT = 'Durations and sizes may have units, such as 7d and 10GiB.';
+const COMMON_CONFIGS = [
+  'cleanup.policy', 'compression.type', 'max.message.bytes', 'min.insync.replicas', 'remote.storage.enable',
+  'retention.bytes', 'retention.ms', 'segment.bytes', 'segment.ms',
+];
+
+/** The value of a config, with its unit if it has one. */
+export function ConfigValue({ name, value }) {
+  const withUnit = configWithUnit(name, value);
+  return html`<${Name} value=${value} />${withUnit && html` <${Muted}>(${withUnit})<//>`}`;
+}
+
+export function CreateTopicDialog() {
+  const [values, field] = useForm({ name: '', partitions: '', replicas: '', configs: [] });
+  const body = {
+    name: values.name,
+    partitions: optionalNumber(values.partitions),
+    replicas: optionalNumber(values.replicas),
+    configs: Object.fromEntries(namedPairs(values.configs)),
+  };
+  async function apply() {
+    const { name, partitions } = await request('POST', '/topics', { body });
+    navigate(links.topic(name));
+    return `Created topic ${name} with ${count(partitions, 'partition')}.`;
+  }
+  const countInput = { type: 'number', min: 1, placeholder: 'Cluster default' };
+  return html`
+    <${ActionDialog} title="Create a topic" action="Create" command=${commands.createTopic(body)} apply=${apply}>
+      <${Input} label="Name" required maxlength="249" pattern=${'[A-Za-z0-9._\\-]+'} ...${field('name')}
+        hint="Letters, digits, periods, underscores and hyphens." />
+      <div class="field-row">
+        <${Input} label="Partitions" ...${countInput} max=${MAX_PARTITIONS} ...${field('partitions')} />
+        <${Input} label="Replicas" ...${countInput} max="32767" ...${field('replicas')} />
+      </div>
+      <${Pairs} noun="Config" names=${COMMON_CONFIGS} hint=${UNITS_HINT} ...${field('configs')} />
+    <//>`;
+}
+
+function TopicChange({ change }) {
+  const addsPartitions = change.partitions !== change.old_partitions;
+  const partitions = { name: 'partitions', old: String(change.old_partitions), new: String(change.partitions) };
+  const rows = [...(addsPartitions ? [partitions] : []), ...change.configs];
+  const value = (side, absent) => (row) =>
+    (row[side] === null ? html`<${Muted}>${absent}<//>` : html`<${ConfigValue} name=${row.name} value=${row[side]} />`);
+  if (rows.length === 0) return html`<${Notice}>The topic already has these settings.<//>`;
+  return html`
+    <${Table} label="Changes" rows=${rows} columns=${[
+      textColumn('Setting', '36%', (row) => html`<${Name} value=${row.name} />`),
+      textColumn('Old', '32%', value('old', 'None')),
+      textColumn('New', '32%', value('new', 'Default')),
+    ]} />
+    ${addsPartitions && html`<${Notice}>Most keys will belong to another partition. This cannot be undone.<//>`}
+    ${change.may_delete_records && html`<${Notice} tone="warning"><strong>This can delete records.</strong><//>`}`;
+}
+
+export function AlterTopicDialog({ topic, configs }) {
+  const own = configs.filter((it) => it.source === 'topic' && it.value !== null).map((it) => [it.name, it.value]);
+  const [values, field] = useForm({ partitions: String(topic.partitions), configs: own });
+  const [before, after] = [new Map(own), new Map(namedPairs(values.configs))];
+  const changed = [...new Set([...before.keys(), ...after.keys()])].filter((it) => before.get(it) !== after.get(it));
+  const body = {
+    partitions: Number(values.partitions) === topic.partitions ? undefined : optionalNumber(values.partitions),
+    configs: Object.fromEntries(changed.map((name) => [name, after.get(name) ?? null])),
+  };
+  const target = path`/topics/${topic.name}`;
+  const preview = {
+    input: values,
+    load: () => request('PATCH', target, { body: { ...body, dry_run: true } }),
+    render: (change) => html`<${TopicChange} change=${change} />`,
+    canApply: (change) => change.partitions !== change.old_partitions || change.configs.length > 0,
+  };
+  const apply = () => request('PATCH', target, { body }).then(() => `Changed topic ${topic.name}.`);
+  const names = configs.length > 0 ? configs.filter((it) => !it.is_read_only).map((it) => it.name) : COMMON_CONFIGS;
+  return html`
+    <${ActionDialog} title="Alter the topic" action="Apply" isWide command=${commands.alterTopic(topic.name, body)}
+      isReady=${body.partitions !== undefined || changed.length > 0} preview=${preview} apply=${apply}>
+      <${Input} label="Partitions" type="number" min=${topic.partitions} max=${MAX_PARTITIONS} required
+        hint="The number of partitions can only be raised." ...${field('partitions')} />
+      <${Pairs} noun="Config" names=${names} hint=${`${UNITS_HINT} A removed config returns to its default.`}
+        ...${field('configs')} />
+    <//>`;
+}
+
+export function DeleteTopicDialog({ topic: { name, id, partitions } }) {
+  const [{ confirmation }, field] = useForm({ confirmation: '' });
+  async function apply() {
+    await request('DELETE', path`/topics/${name}`, { query: { id } });
+    navigate('#/topics');
+    return `Deleted topic ${name}.`;
+  }
+  return html`
+    <${ActionDialog} title="Delete the topic" action="Delete" isDangerous isReady=${confirmation === name}
+      command=${commands.deleteTopic(name)} apply=${apply}>
+      <p>
+        This deletes <strong><${Text} value=${name} /></strong> with all records in
+        its ${count(partitions, 'partition')}. It cannot be undone.
+      </p>
+      <${Input} label="Type the name of the topic to confirm" ...${field('confirmation')} />
+    <//>`;
+}

@@ -1,0 +1,47 @@
+// Keys, values and headers. The API sends each as a string, as `{base64}` if it is not UTF-8, or as null.
+
+import { sum } from './format.js';
+import { toJson } from './json.js';
+
+const HEX_LINE_BYTES = 16;
+const EXPORT_LIFETIME_MS = 60_000;
+
+export const isBinary = (data) => data !== null && typeof data === 'object';
+
+export const toBytes = (data) =>
+  (isBinary(data) ? Uint8Array.from(atob(data.base64), (char) => char.charCodeAt(0)) : new TextEncoder().encode(data));
+
+const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join(' ');
+
+/** Returns the first bytes of binary data in hexadecimal. */
+export function hexPreview({ base64 }) {
+  const start = base64.slice(0, 64);
+  return hex(toBytes({ base64: start })) + (start.length < base64.length ? '…' : '');
+}
+
+/** Returns lines with an offset, hexadecimal bytes and ASCII. Stops after more than `maxLength` characters. */
+export function hexDump(bytes, maxLength) {
+  let dump = '';
+  for (let at = 0; at < bytes.length && dump.length <= maxLength; at += HEX_LINE_BYTES) {
+    const line = bytes.subarray(at, at + HEX_LINE_BYTES);
+    const ascii = Array.from(line, (byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : '.')).join('');
+    dump += `${at.toString(16).padStart(8, '0')}  ${hex(line).padEnd(HEX_LINE_BYTES * 3)} ${ascii}\n`;
+  }
+  return dump;
+}
+
+/** Estimates the memory that a record occupies in the browser, in bytes. */
+export function recordSize({ key, value, headers }) {
+  const size = (data) => 32 + ((isBinary(data) ? data.base64 : data)?.length ?? 0);
+  return size(key) + size(value) + sum(headers, (header) => size(header.key) + size(header.value));
+}
+
+/** Downloads records in the format that `corelog topic produce --format json` reads. */
+export function exportRecords(topic, records) {
+  // A replay must write the records of each partition in their original order.
+  const ordered = records.toSorted((a, b) => a.partition - b.partition || (a.offset < b.offset ? -1 : 1));
+  const blob = new Blob(ordered.map((record) => `${toJson(record)}\n`), { type: 'application/x-ndjson' });
+  const href = URL.createObjectURL(blob);
+  Object.assign(document.createElement('a'), { href, download: `${topic}.jsonl` }).click();
+  setTimeout(() => URL.revokeObjectURL(href), EXPORT_LIFETIME_MS);
+}

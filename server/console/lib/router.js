@@ -1,0 +1,45 @@
+// Routes in the fragment of the URL.
+
+import { path, queryString } from './api.js';
+import { Store } from './ui.js';
+
+/** Returns the decoded segments and the query of a fragment. A malformed one has no segments. */
+function parse(hash) {
+  const [target, query] = hash.replace(/^#\/?/, '').split('?');
+  try {
+    const segments = target.replace(/\/$/, '').split('/').map(decodeURIComponent);
+    return { hash, segments, query: Object.fromEntries(new URLSearchParams(query)) };
+  } catch {
+    return { hash, segments: [], query: {} };
+  }
+}
+
+export const route = new Store(parse(location.hash));
+
+function update() {
+  if (location.hash !== route.value.hash) route.set(parse(location.hash));
+}
+
+addEventListener('hashchange', update);
+
+export function navigate(hash) {
+  location.hash = hash;
+  update();
+}
+
+/** Returns the values of the `:name` segments of `pattern`, or null if `segments` do not match it. */
+export function match(pattern, segments) {
+  const parts = pattern.split('/');
+  const isMatch = parts.length === segments.length
+    && parts.every((part, index) => part.startsWith(':') || part === segments[index]);
+  if (!isMatch) return null;
+  return Object.fromEntries(parts.flatMap((part, i) => (part.startsWith(':') ? [[part.slice(1), segments[i]]] : [])));
+}
+
+export const links = {
+  node: (id) => path`#/nodes/${id}`,
+  topic: (name) => path`#/topics/${name}`,
+  records: (name, query) => path`#/topics/${name}/records` + queryString(query),
+  group: (name) => path`#/groups/${name}`,
+  explain: (kind, name) => (kind ? path`#/explain/${kind}/${name}` : '#/explain'),
+};

@@ -1,0 +1,51 @@
+import { ActionButton } from '../components/dialog.js';
+import { SearchBox } from '../components/form.js';
+import { Card, PageHeader } from '../components/layout.js';
+import { Empty } from '../components/states.js';
+import { actionColumn, column, ResourceTable, textColumn } from '../components/table.js';
+import { Name } from '../components/text.js';
+import { AddAclDialog, DeleteAclDialog } from '../dialogs/security.js';
+import { count } from '../lib/format.js';
+import { useIfPermitted, usePagedResource, useSearch } from '../lib/resource.js';
+import { html } from '../lib/ui.js';
+
+const COLUMNS = [
+  textColumn('Principal', '22%', (it) => html`<${Name} value=${it.principal} />`),
+  column('Permission', (it) => html`
+    <span class=${`tag ${it.permission === 'deny' ? 'danger' : 'ok'}`}>${it.permission}</span>`),
+  column('Operation', (it) => it.operation),
+  column('Resource type', (it) => it.resource_type),
+  textColumn('Name', '22%', (it) => html`<${Name} value=${it.name} />`),
+  column('Pattern', (it) => it.pattern),
+  textColumn('Host', '10%', (it) => html`<${Name} value=${it.host} />`),
+  actionColumn((acl) => html`
+    <${ActionButton} kind="small danger" dialog=${DeleteAclDialog} props=${{ acl }}>Delete<//>`),
+];
+
+const NoAuthorizer = () => html`
+  <${PageHeader} title="ACLs" />
+  <${Card}>
+    <${Empty} icon="acls" title="ACLs are not enabled">
+      <p>The cluster has no authorizer, so every client that can connect may do everything.</p>
+      <p>To use ACLs, start the nodes with an authorizer, as the Security page of the documentation describes.</p>
+    <//>
+  <//>`;
+
+export function AclsPage({ cluster }) {
+  const [text, setText, search] = useSearch();
+  const isDisabled = cluster.data?.has_authorizer === false;
+  const acls = useIfPermitted(cluster, usePagedResource, !isDisabled && '/acls', { query: { search } });
+  if (isDisabled || acls.error?.kind === 'not-enabled') return html`<${NoAuthorizer} />`;
+  return html`
+    <${PageHeader} title="ACLs">
+      ${acls.data && html`<${ActionButton} kind="primary" dialog=${AddAclDialog}>Add ACLs<//>`}
+    <//>
+    <div class="toolbar">
+      <${SearchBox} label="Search principals and names" value=${text} onChange=${setText} />
+      <span class="hint toolbar-end">${acls.data && count(acls.data.total, 'ACL')}</span>
+    </div>
+    <${Card}>
+      <${ResourceTable} label="ACLs" resource=${acls} columns=${COLUMNS} rowKey=${(it) => JSON.stringify(it)}
+        empty=${search ? 'No ACL matches' : 'No ACLs'} />
+    <//>`;
+}

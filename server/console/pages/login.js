@@ -1,0 +1,61 @@
+import { Input, useForm } from '../components/form.js';
+import { Segments } from '../components/layout.js';
+import { Logo, ThemeButton } from '../components/shell.js';
+import { ErrorNotice, Notice } from '../components/states.js';
+import { Message } from '../components/text.js';
+import { navigate, route } from '../lib/router.js';
+import { isSecretMethod, loadSession, logIn } from '../lib/session.js';
+import { html, useLayoutEffect, useRef, useState } from '../lib/ui.js';
+
+const METHOD_LABELS = { password: 'With a password', token: 'With a token' };
+
+function LoginForm({ methods }) {
+  const [{ method, user, password, token }, field] = useForm({ method: methods[0], user: '', password: '', token: '' });
+  const [{ isBusy, error }, setProgress] = useState({});
+  const form = useRef(null);
+  useLayoutEffect(() => form.current.querySelector('input').focus(), []);
+
+  async function onSubmit(event) {
+    event.preventDefault();
+    if (isBusy) return;
+    setProgress({ isBusy: true });
+    try {
+      await logIn(method === 'token' ? { token: token.trim() } : { password: { user, password } });
+      if (route.value.segments[0] === 'login') navigate('#/');
+    } catch ({ title, message }) {
+      setProgress({ error: { title, message } });
+    }
+  }
+
+  return html`
+    <form ref=${form} class="stack" onSubmit=${onSubmit}>
+      ${methods.length > 1 && html`
+        <${Segments} label="Method" options=${methods.map((it) => [it, METHOD_LABELS[it]])} ...${field('method')} />`}
+      ${method === 'token' ? html`
+        <${Input} label="OAuth token" type="password" required ...${field('token')} />` : html`
+        <${Input} label="User name" autocomplete="username" required ...${field('user')} />
+        <${Input} label="Password" type="password" autocomplete="current-password" required ...${field('password')} />`}
+      <${ErrorNotice} error=${error} />
+      <button type="submit" class="button primary" aria-disabled=${Boolean(isBusy)}>Log in</button>
+    </form>`;
+}
+
+export function LoginPage({ identity: { principal, reason, methods, accepts_secrets } }) {
+  useLayoutEffect(() => {
+    document.title = 'Log in · Corelog';
+  }, []);
+  const offered = methods.filter(isSecretMethod);
+  const refusal = offered.length > 0 ? 'Passwords and tokens need TLS.' : 'This node accepts no passwords or tokens.';
+  return html`
+    <main class="centered">
+      <div class="card login">
+        <header class="row"><${Logo} /><h1>Log in to Corelog</h1><div class="actions"><${ThemeButton} /></div></header>
+        ${accepts_secrets && offered.length > 0 ? html`
+          <p class="muted"><${Message} value=${reason ?? 'Use the credentials of a Kafka client.'} /></p>
+          <${LoginForm} methods=${offered} />` : html`
+          <${Notice} tone="warning"><${Message} value=${reason ?? refusal} /><//>
+          <button type="button" class="button" onClick=${loadSession}>Try again</button>`}
+        ${principal !== null && html`<a href="#/">Continue as <${Message} value=${principal} /></a>`}
+      </div>
+    </main>`;
+}

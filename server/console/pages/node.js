@@ -1,0 +1,157 @@
+import { ActionButton } from '../components/dialog.js';
+import { DiskUse, NodeState } from '../components/health.js';
+import { Badge, Bar, BarWithValue, Card, Facts, PageHeader, Segments, Stat, Stats, toneOfLoad }
+  from '../components/layout.js';
+import { OperationsCard } from '../components/operations.js';
+import { Empty, Loaded } from '../components/states.js';
+import { column, numberColumn, Table, textColumn } from '../components/table.js';
+import { Name } from '../components/text.js';
+import { ThroughputCard } from '../components/traffic.js';
+import { DecommissionDialog, DrainDialog, UndrainDialog } from '../dialogs/operations.js';
+import { path } from '../lib/api.js';
+import * as format from '../lib/format.js';
+import { FAST_MS, useResource } from '../lib/resource.js';
+import { links } from '../lib/router.js';
+import { classes, html, useState } from '../lib/ui.js';
+
+/** With more cores, the page starts with the grid. */
+const MAX_TABLE_CORES = 12;
+
+function CoreGrid({ cores, isStalled }) {
+  const tile = (core) => html`
+    <li key=${core.core} class=${classes('core', isStalled(core) && 'danger')}
+      title=${`${format.count(core.partitions, 'partition')}, ${format.rate(core.requests_per_s)} requests/s`}>
+      <span>${core.is_shard ? `Core ${core.core}` : 'Metadata'}</span>
+      <b>${isStalled(core) ? 'Stalled' : format.percent(core.busy_share)}</b>
+      <span class="hint">${core.cpu === null ? 'Not pinned' : `CPU ${core.cpu}`}</span>
+      <${Bar} share=${core.busy_share} tone=${toneOfLoad(core.busy_share)} />
+    </li>`;
+  return html`<ul class="core-grid" aria-label="Cores">${cores.map(tile)}</ul>`;
+}
+
+function Cores({ id, usage: { cores, stalled_cores } }) {
+  const [view, setView] = useState(cores.length > MAX_TABLE_CORES ? 'grid' : 'table');
+  const isStalled = (core) => stalled_cores.includes(core.core);
+  const load = (core) => (isStalled(core)
+    ? html`<${Badge} tone="danger" href=${links.explain('node', id)}>Stalled<//>`
+    : html`<${BarWithValue} share=${core.busy_share} tone=${toneOfLoad(core.busy_share)} />`);
+  const views = [['table', 'Table'], ['grid', 'Grid']];
+  return html`
+    <${Card} title="Cores" hint="Load excludes busy-polling"
+      actions=${html`<${Segments} label="View" options=${views} value=${view} onChange=${setView} />`}>
+      ${view === 'grid' ? html`<${CoreGrid} cores=${cores} isStalled=${isStalled} />` : html`
+        <${Table} label="Cores" rows=${cores} rowKey=${(it) => it.core} columns=${[
+          column('Core', (it) => html`${it.core} ${!it.is_shard && html`<span class="tag">metadata</span>`}`),
+          column('CPU', (it) => it.cpu ?? 'Not pinned'),
+          column('Load', load),
+          numberColumn('Longest task', (it) => format.micros(it.longest_task_us)),
+          numberColumn('Partitions', (it) => format.number(it.partitions)),
+          numberColumn('Connections', (it) => format.number(it.connections)),
+          numberColumn('Requests/s', (it) => format.rate(it.requests_per_s)),
+          numberColumn('In', (it) => format.byteRate(it.bytes_in_per_s)),
+          numberColumn('Out', (it) => format.byteRate(it.bytes_out_per_s)),
+        ]} />`}
+    <//>`;
+}
+
+function Stages({ stages }) {
+  const totalUs = format.sum(stages, (it) => it.mean_us);
+  const mean = (it) =>
+    html`<${BarWithValue} share=${Number(it.mean_us) / totalUs} value=${format.micros(it.mean_us)} />`;
+  return html`
+    <${Card} title="Time per request stage" hint="Last minute">
+      <${Table} label="Request stages" rows=${stages} rowKey=${(it) => it.stage} columns=${[
+        column('Stage', (it) => format.capitalize(it.stage)),
+        numberColumn('Mean', mean),
+        numberColumn('p50', (it) => format.micros(it.p50_us)),
+        numberColumn('p99', (it) => format.micros(it.p99_us)),
+        numberColumn('Samples', (it) => format.number(it.samples)),
+      ]} />
+    <//>`;
+}
+
+function Directories({ id, dirs }) {
+  return html`
+    <${Card} title="Directories">
+      <${Table} label="Directories" rows=${dirs} columns=${[
+        textColumn('Path', '40%', (it) => html`<span class="mono"><${Name} value=${it.path} /></span>`),
+        column('Disk used', (it) => html`<${DiskUse} nodeId=${id} dir=${it} />`),
+        numberColumn('Data', (it) => format.bytes(it.used_bytes)),
+        numberColumn('Free', (it) => format.bytes(it.free_bytes)),
+        numberColumn('Capacity', (it) => format.bytes(it.capacity_bytes)),
+        numberColumn('Flush p99', (it) => format.micros(it.flush_p99_us)),
+      ]} />
+    <//>`;
+}
+
+const Totals = ({ node: { leaders, replicas, usage } }) => html`
+  <${Stats}>
+    <${Stat} label="Leaders" value=${format.number(leaders)} detail=${format.count(replicas, 'replica')} />
+    ${usage && html`
+      <${Stat} label="Produced" value=${format.byteRate(usage.rates.bytes_in_per_s)}
+        detail=${`${format.rate(usage.rates.records_in_per_s)} records/s`} />
+      <${Stat} label="Consumed" value=${format.byteRate(usage.rates.bytes_out_per_s)}
+        detail=${`${format.rate(usage.rates.records_out_per_s)} records/s`} />
+      <${Stat} label="Connections" value=${format.number(usage.connections)}
+        detail=${`${format.rate(usage.rates.requests_per_s)} requests/s`} />
+      <${Stat} label="Busiest core" value=${format.percent(usage.max_busy_share)}
+        detail=${format.count(usage.cores.length, 'core')} />`}
+  <//>`;
+
+function UnknownLoad({ node, cluster }) {
+  const reasons = [
+    [node.state !== 'up', `The node is ${node.state}.`],
+    [cluster.data?.may_describe_cluster === false, 'The load needs Describe on the cluster.'],
+    [!node.roles.includes('broker'), 'A dedicated controller does not report its load.'],
+    [true, 'The node did not report its load.'],
+  ];
+  return html`
+    <${Card}>
+      <${Empty} title="The load is unknown">
+        <p>${reasons.find(([applies]) => applies)[1]}</p>
+        ${node.state !== 'up' && html`<a href=${links.explain('node', node.id)}>Read the explanation</a>`}
+      <//>
+    <//>`;
+}
+
+const Details = ({ node: { roles, address, rack, usage } }) => html`
+  <${Card} title="Details">
+    <${Facts} items=${[
+      ['Roles', roles.join(', ')],
+      address !== null && ['Address', html`<${Name} value=${address} />`],
+      rack !== null && ['Rack', html`<${Name} value=${rack} />`],
+      usage && ['Version', html`<${Name} value=${usage.version} />`],
+      usage && ['Started', format.dateTime(usage.start_time_ms)],
+    ]} />
+  <//>`;
+
+export function NodePage({ id, cluster }) {
+  const resource = useResource(path`/nodes/${id}`, { everyMs: FAST_MS });
+  const node = resource.data;
+  const mayChange = node?.roles.includes('broker') && cluster.data?.may_describe_cluster;
+  return html`
+    <${PageHeader} title=${`Node ${id}`} parent=${['Nodes', '#/nodes']}
+      status=${node && html`<${NodeState} node=${node} />`}>
+      ${node && html`<a class="button" href=${links.explain('node', id)}>Explain</a>`}
+      ${mayChange && html`
+        <${ActionButton} dialog=${node.is_drained ? UndrainDialog : DrainDialog} props=${{ id }}>
+          ${node.is_drained ? 'Undrain' : 'Drain'}
+        <//>
+        <${ActionButton} kind="danger" dialog=${DecommissionDialog} props=${{ id }}>Decommission<//>`}
+    <//>
+    <${OperationsCard} cluster=${cluster} filter=${(operation) => String(operation.node) === id} />
+    <${Loaded} resource=${resource}>
+      ${({ usage }) => html`
+        <div class="stack">
+          <${Totals} node=${node} />
+          ${usage ? html`
+            <${Cores} id=${id} usage=${usage} />
+            <div class="columns">
+              <${ThroughputCard} cluster=${cluster} node=${id} />
+              <${Stages} stages=${usage.stages} />
+            </div>
+            <${Directories} id=${id} dirs=${usage.dirs} />` : html`<${UnknownLoad} node=${node} cluster=${cluster} />`}
+          <${Details} node=${node} />
+        </div>`}
+    <//>`;
+}

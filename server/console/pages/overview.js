@@ -1,0 +1,159 @@
+import { Command } from '../components/command.js';
+import { ActionButton } from '../components/dialog.js';
+import { DiskUse, GroupState, Lag, NodeState, usedShare } from '../components/health.js';
+import { Icon } from '../components/icon.js';
+import { Card, PageHeader, Segments, Stat, Stats } from '../components/layout.js';
+import { OperationsCard } from '../components/operations.js';
+import { Empty, Loaded } from '../components/states.js';
+import { column, numberColumn, ResourceTable, Table, textColumn } from '../components/table.js';
+import { Ago, Message, Name } from '../components/text.js';
+import { LatencyHistogram, mergeLatencies, quantileText, ThroughputCard } from '../components/traffic.js';
+import { CreateTopicDialog } from '../dialogs/topics.js';
+import * as commands from '../lib/commands.js';
+import * as format from '../lib/format.js';
+import { SLOW_MS, useIfPermitted, useResource } from '../lib/resource.js';
+import { links } from '../lib/router.js';
+import { classes, html, useState } from '../lib/ui.js';
+
+const MAX_ROWS = 5;
+const MAX_EVENTS = 8;
+
+const usagesOf = (overview) => overview.nodes.flatMap((node) => node.usage ?? []);
+const latenciesOf = (overview) => mergeLatencies(usagesOf(overview).map((usage) => usage.produce_latency));
+
+/** The warnings of the overview appear once, at the top of the page. */
+const withoutWarnings = (cluster) => ({ ...cluster, data: cluster.data && { ...cluster.data, warnings: [] } });
+
+const Health = ({ overview: { healthy, summary } }) => html`
+  <div class=${`health ${healthy ? 'ok' : 'danger'}`} role="status">
+    <${Icon} name=${healthy ? 'ok' : 'warning'} />
+    <p><${Message} value=${summary} /></p>
+    ${!healthy && html`<a class="button" href=${links.explain()}>Explain</a>`}
+  </div>`;
+
+function Totals({ overview }) {
+  const usages = usagesOf(overview);
+  const total = (field) => (usages.length > 0 ? format.sum(usages, (usage) => usage.rates[field]) : null);
+  const records = (field) => usages.length > 0 && `${format.rate(total(field))} records/s`;
+  const upCount = overview.nodes.filter((node) => node.state === 'up').length;
+  return html`
+    <${Stats}>
+      <${Stat} label="Nodes up" value=${`${upCount} of ${overview.nodes.length}`}
+        detail=${overview.controller !== null && `Controller: node ${overview.controller}`} />
+      <${Stat} label="Topics" value=${format.number(overview.topics)}
+        detail=${format.count(overview.counts.partitions, 'partition')} />
+      ${overview.may_describe_cluster && html`
+        <${Stat} label="Produced" value=${format.byteRate(total('bytes_in_per_s'))}
+          detail=${records('records_in_per_s')} />
+        <${Stat} label="Consumed" value=${format.byteRate(total('bytes_out_per_s'))}
+          detail=${records('records_out_per_s')} />
+        <${Stat} label="Produce p99" value=${quantileText(latenciesOf(overview), 0.99)} detail="Last minute" />`}
+    <//>`;
+}
+
+function FirstSteps({ overview }) {
+  const address = overview.nodes.find((node) => node.address)?.address;
+  return html`
+    <${Card}>
+      <${Empty} title="There are no topics yet" icon="topics">
+        <p>
+          Create a topic and produce a record, and this page shows the traffic.
+          ${address && html` Kafka clients connect to <code><${Name} value=${address} /></code>.`}
+        </p>
+        <${Command} line=${commands.createTopic({ name: 'orders', partitions: 3, configs: {} })} />
+        <${ActionButton} kind="primary" dialog=${CreateTopicDialog}>Create topic<//>
+      <//>
+    <//>`;
+}
+
+function Disks({ overview }) {
+  const disks = overview.nodes.flatMap((node) => {
+    const dirs = node.usage?.dirs.filter((dir) => dir.capacity_bytes > 0) ?? [];
+    const shares = dirs.map((dir) => ({ node, dir, share: usedShare(dir) }));
+    const fullest = shares.sort((a, b) => b.share - a.share)[0] ?? { node, share: null };
+    const used = node.usage && format.sum(node.usage.dirs, (dir) => dir.used_bytes);
+    return node.roles.includes('broker') ? [{ ...fullest, used }] : [];
+  });
+  // A node with an unknown disk is probably down, so it counts as the worst.
+  const rank = (disk) => Math.round(100 * (disk.share ?? 2));
+  const worst = disks.sort((a, b) => rank(b) - rank(a)).slice(0, MAX_ROWS);
+  return html`
+    <${Table} label="Disks" rows=${worst.sort((a, b) => a.node.id - b.node.id)} rowKey=${(it) => it.node.id} columns=${[
+      column('Node', ({ node }) => html`<a class="name" href=${links.node(node.id)}>Node ${node.id}</a>`),
+      column('State', ({ node }) => html`<${NodeState} node=${node} />`),
+      column('Disk used', ({ node, dir }) => html`<${DiskUse} nodeId=${node.id} dir=${dir} />`),
+      numberColumn('Data', (it) => format.bytes(it.used)),
+      numberColumn('Free', (it) => format.bytes(it.dir?.free_bytes)),
+    ]} />`;
+}
+
+const LAG_COLUMNS = [
+  textColumn('Group', '45%', (it) => html`<${Name} value=${it.name} href=${links.group(it.name)} />`),
+  column('State', (it) => html`<${GroupState} group=${it} />`),
+  numberColumn('Lag', (it) => html`<${Lag} group=${it} />`),
+  numberColumn('Age', (it) => format.duration(it.age_ms)),
+];
+
+function WorstLag() {
+  const [order, setOrder] = useState('records');
+  const lag = useResource('/lag', { query: { order, limit: MAX_ROWS }, everyMs: SLOW_MS, keepsData: true });
+  const orders = [['records', 'By records'], ['age', 'By age']];
+  return html`
+    <${Card} title="Worst lag"
+      actions=${html`<${Segments} label="Order" options=${orders} value=${order} onChange=${setOrder} />`}>
+      <${ResourceTable} label="Worst lag" resource=${lag} empty="No group is behind" rowKey=${(it) => it.name}
+        columns=${LAG_COLUMNS} />
+    <//>`;
+}
+
+function Events({ cluster }) {
+  const events = useIfPermitted(cluster, useResource, '/events', { query: { limit: MAX_EVENTS }, everyMs: SLOW_MS });
+  const event = ({ time_ms, is_warning, message }) => html`
+    <li key=${time_ms} class=${classes('event', is_warning && 'warning')}>
+      <span class="hint"><${Ago} ms=${time_ms} /></span>
+      <${Icon} name=${is_warning ? 'warning' : 'info'} />
+      <span>${is_warning && html`<span class="visually-hidden">Warning: </span>`}<${Message} value=${message} /></span>
+    </li>`;
+  return html`
+    <${Card} title="Recent events">
+      <${Loaded} resource=${events}>
+        ${({ items }) => (items.length > 0
+          ? html`<ul class="list">${items.map(event)}</ul>`
+          : html`<${Empty} title="No events since this node started" />`)}
+      <//>
+    <//>`;
+}
+
+export function OverviewPage({ cluster }) {
+  const isLimited = cluster.data?.may_describe_cluster === false;
+  const brokerCount = cluster.data?.nodes.filter((node) => node.roles.includes('broker')).length;
+  const disksHint = brokerCount > MAX_ROWS ? `The ${MAX_ROWS} fullest nodes` : 'The fullest of each node';
+  const section = (title, hint, content) => html`
+    <${Card} title=${title} hint=${hint}><${Loaded} resource=${withoutWarnings(cluster)}>${content}<//><//>`;
+  return html`
+    <${PageHeader} title="Overview">
+      ${cluster.data && html`<span class="hint">Cluster <${Name} value=${cluster.data.cluster_id} /></span>`}
+    <//>
+    <${Loaded} resource=${cluster}>
+      ${(overview) => html`
+        <div class="stack">
+          <${Health} overview=${overview} />
+          ${overview.topics === 0 && !isLimited && html`<${FirstSteps} overview=${overview} />`}
+          <${Totals} overview=${overview} />
+        </div>`}
+    <//>
+    <${OperationsCard} cluster=${cluster} filter=${(operation) => operation.state === 'running'} />
+    <div class=${isLimited ? 'stack' : 'columns'}>
+      ${!isLimited && html`<${ThroughputCard} cluster=${cluster} />`}
+      ${!isLimited && section('Produce latency', 'Last minute', (overview) =>
+        html`<${LatencyHistogram} buckets=${latenciesOf(overview)} />`)}
+      ${!isLimited && section('Disks', disksHint, (overview) => html`<${Disks} overview=${overview} />`)}
+      <${WorstLag} />
+    </div>
+    ${isLimited
+      ? html`
+        <${Card}>
+          <${Empty} icon="lock" title="Traffic, disks and events are hidden">They need Describe on the cluster.<//>
+        <//>`
+      : html`<${Events} cluster=${cluster} />`}`;
+}

@@ -1,0 +1,152 @@
+import { Command } from '../components/command.js';
+import { ActionButton, openDialog } from '../components/dialog.js';
+import { Input, OFFSET_INPUT, PARTITIONS_INPUT, positionText, Select, TIME_INPUT, useForm } from '../components/form.js';
+import { Badge, Bar, Card, PageHeader } from '../components/layout.js';
+import { Empty, ErrorNotice, Failure, Loading, Spinner, Warnings } from '../components/states.js';
+import { column, numberColumn, Table, textColumn } from '../components/table.js';
+import { DataPreview, ProduceDialog, RecordDialog } from '../dialogs/records.js';
+import * as commands from '../lib/commands.js';
+import * as format from '../lib/format.js';
+import { exportRecords } from '../lib/record-data.js';
+import { isSearch, PAGE_RECORDS, useRecords } from '../lib/record-reader.js';
+import { html, useMemo, useState } from '../lib/ui.js';
+import { TopicTabs } from './topic.js';
+
+const SCOPES = [
+  ['all', 'All fields'], ['key', 'Key'], ['value', 'Value'], ['header', 'Headers'], ['exact', 'Exact key'],
+];
+const STARTS = [['newest', 'Newest'], ['earliest', 'Earliest'], ['time', 'Time'], ['offset', 'Offset']];
+const POSITION_INPUTS = { time: { ...TIME_INPUT, label: 'Time' }, offset: { ...OFFSET_INPUT, label: 'Offset' } };
+const ACTIVE_STATUSES = ['reading', 'connecting', 'live'];
+
+/** A search among only the newest records would miss most matches, so it starts at the earliest offset instead. */
+const startOf = ({ text, start }) => (text && start === 'newest' ? 'earliest' : start);
+
+function queryOf(values) {
+  const { text, scope, position, partitions } = values;
+  const start = startOf(values);
+  return {
+    ...(start === 'newest' ? { newest: true } : { from: start === 'earliest' ? start : positionText(position) }),
+    ...(text && (scope === 'exact' ? { key: text } : { contains: text, in: scope })),
+    partitions: partitions.replaceAll(' ', ''),
+  };
+}
+
+function Records({ topic, records, onProduced }) {
+  const show = (record) => openDialog(RecordDialog, { topic, record, onProduced });
+  // A click on the button reaches the row.
+  const offset = (it) => html`
+    <button type="button" class="link" aria-haspopup="dialog"
+      aria-label=${`Show the record at offset ${it.offset} of partition ${it.partition}`}>
+      ${String(it.offset)}
+    </button>`;
+  return html`
+    <${Table} label="Records" rows=${records} rowKey=${(it) => `${it.partition} ${it.offset}`} onRowClick=${show}
+      columns=${[
+        column('Timestamp', (it) => html`<span class="muted">${format.timestamp(it.timestamp)}</span>`),
+        numberColumn('Partition', (it) => it.partition),
+        numberColumn('Offset', offset),
+        textColumn('Key', '16%', (it) => html`<${DataPreview} data=${it.key} />`),
+        textColumn('Value', '60%', (it) => html`<${DataPreview} data=${it.value} />`),
+        numberColumn('Headers', (it) => it.headers.length || ''),
+      ]} />`;
+}
+
+function progressText({ query, isTail }, { status, records, received, scanned, remaining, skipped }) {
+  const matches = `${format.number(received)} ${received === 1 ? 'match' : 'matches'}`;
+  return [
+    isSearch(query) ? matches : format.count(received, 'record'),
+    query.newest && !isTail && 'newest first',
+    received > records.length && `showing the last ${format.number(records.length)}`,
+    skipped > 0 && `${format.number(skipped)} skipped`,
+    !isTail && isSearch(query) && `${format.count(scanned, 'offset')} searched`,
+    !isTail && status !== 'done' && remaining > 0 && `${format.number(remaining)} remaining`,
+    status === 'stopped' && 'stopped',
+  ].filter(Boolean).join(' · ');
+}
+
+function NoRecords({ view: { query, isTail }, reader: { status, error }, onRetry }) {
+  if (status === 'failed') return html`<${Failure} error=${error} onRetry=${onRetry} />`;
+  if (status === 'stopped') return html`<${Empty} title="Stopped before a record was found" />`;
+  if (isTail) return html`<${Empty} title="Waiting for records">New records appear here as they are committed.<//>`;
+  if (status === 'reading') return html`<${Loading} />`;
+  if (isSearch(query)) return html`<${Empty} icon="search" title="No record matches">The search is case-sensitive.<//>`;
+  return html`<${Empty} icon="topics" title="No records">There are no committed records in this range.<//>`;
+}
+
+function Results({ topic, view, reader, onRetry, onProduced }) {
+  const { status, records, scanned, remaining, error } = reader;
+  const mayResume = !view.isTail && (status === 'more' || status === 'stopped');
+  const table = useMemo(
+    () => html`<${Records} topic=${topic} records=${records} onProduced=${onProduced} />`,
+    [topic, records, view],
+  );
+  const resumeButton = (text) =>
+    html`<button type="button" class="button small" onClick=${reader.resume}>${text}</button>`;
+  return html`
+    <${Card}>
+      <header class="card-header">
+        ${status === 'live' && html`<${Badge} tone="ok">Live<//>`}
+        ${status === 'connecting' && html`<${Badge} tone="warning">Connecting<//>`}
+        ${status === 'reading' && html`<${Spinner} />`}
+        <span class="hint" role=${view.isTail ? null : 'status'}>${progressText(view, reader)}</span>
+        ${status === 'reading' && isSearch(view.query) && html`
+          <${Bar} role="progressbar" label="Search progress" share=${scanned / (scanned + remaining)} />`}
+        <div class="actions">
+          ${status === 'reading' && html`
+            <button type="button" class="button small" onClick=${reader.stop}>Stop</button>`}
+          ${mayResume && (isSearch(view.query) || status === 'stopped') && resumeButton('Continue')}
+          <button type="button" class="button small" disabled=${records.length === 0}
+            title="Download the listed records as JSON lines"
+            onClick=${() => exportRecords(topic, records)}>Export</button>
+        </div>
+      </header>
+      <${Warnings} warnings=${reader.warnings} />
+      ${(records.length > 0 || status !== 'failed') && html`<${ErrorNotice} error=${error} />`}
+      ${records.length > 0 ? table : html`<${NoRecords} view=${view} reader=${reader} onRetry=${onRetry} />`}
+      ${mayResume && records.length > 0 && html`<div class="card-footer">${resumeButton('Load more')}</div>`}
+    <//>`;
+}
+
+/** The query of the route can name `partitions` and an `offset` to start at. */
+export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
+  const [values, field, change] = useForm({
+    text: '', scope: 'all', start: offset ? 'offset' : 'newest', position: offset, partitions,
+  });
+  const query = queryOf(values);
+  const [view, setView] = useState({ query, isTail: false });
+  const reader = useRecords(name, view);
+  const isTailing = view.isTail && ACTIVE_STATUSES.includes(reader.status);
+  const positionInput = POSITION_INPUTS[values.start];
+
+  function onSubmit(event) {
+    event.preventDefault();
+    setView({ query, isTail: false });
+  }
+  const toggleTail = () => (isTailing ? reader.stop() : setView({ query, isTail: true }));
+  const readAgain = () => setView((old) => ({ ...old }));
+  const onProduced = () => view.query.newest && !view.isTail && readAgain();
+
+  return html`
+    <${PageHeader} title=${name} parent=${['Topics', '#/topics']}>
+      <${ActionButton} kind="primary" dialog=${ProduceDialog} props=${{ topic: name, onProduced }}>Produce<//>
+    <//>
+    <${TopicTabs} name=${name} current="Records" />
+    <form class="record-filter" role="search" onSubmit=${onSubmit}>
+      <${Input} label="Search for" type="search" placeholder="Text in a key, value or header" aria-keyshortcuts="/"
+        maxlength=${values.scope === 'exact' ? 4_096 : 256} ...${field('text')} />
+      <${Select} label="In" options=${SCOPES} ...${field('scope')} />
+      <${Select} label="Start at" options=${values.text ? STARTS.slice(1) : STARTS} value=${startOf(values)}
+        onChange=${(start) => change({ start, position: '' })} />
+      ${positionInput && html`<${Input} key=${values.start} ...${positionInput} size="26" ...${field('position')} />`}
+      <${Input} label="Partitions" ...${PARTITIONS_INPUT} size="7" ...${field('partitions')} />
+      <div class="actions">
+        <button type="submit" class="button">${values.text ? 'Search' : 'Read'}</button>
+        <button type="button" class="button" aria-pressed=${isTailing} onClick=${toggleTail}>
+          ${isTailing ? 'Stop live tail' : 'Live tail'}
+        </button>
+      </div>
+    </form>
+    <${Command} line=${commands.consume(name, query, { follow: isTailing, newestCount: PAGE_RECORDS })} />
+    <${Results} topic=${name} view=${view} reader=${reader} onRetry=${readAgain} onProduced=${onProduced} />`;
+}

@@ -83,11 +83,13 @@ pub enum Class {
     Remote,
     /// The indexes of append times, and the measurements of consumer lag.
     Lag,
+    /// This core's part of the memory that the HTTP server uses on other threads.
+    Http,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 24] = [
+    pub const ALL: [Class; 25] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -112,6 +114,7 @@ impl Class {
         Class::ZeroCopy,
         Class::Remote,
         Class::Lag,
+        Class::Http,
     ];
 
     fn index(self) -> usize {
@@ -120,7 +123,7 @@ impl Class {
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
-        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag)
+        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag | Class::Http)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -178,6 +181,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::ReadAhead | Class::ZeroCopy | Class::Lag => 0,
         // Borrows up to seven shares from the tail cache; see `remote::memory`.
         Class::Remote => 0,
+        // Borrows from the tail cache. The HTTP server enforces its own limit.
+        Class::Http => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::ResponsesWaiting => 0,
     }

@@ -4,6 +4,7 @@
 //! value is read atomically, but a set of values is not a consistent snapshot. Metric names and output formats are left
 //! to the exporter. A core reaches its metrics through [`crate::io::Io::stats`].
 
+pub mod events;
 pub mod groups;
 pub mod limits;
 
@@ -507,6 +508,8 @@ pub struct CoreStats {
     pub limits: LimitTable,
     /// The groups that the core coordinates, with their lag.
     pub groups: groups::GroupSamples,
+    /// The latest cluster events. Only the metadata core records any.
+    pub events: events::RecentEvents,
 }
 
 impl Default for CoreStats {
@@ -535,6 +538,7 @@ impl Default for CoreStats {
             acknowledged_not_durable: Gauge::default(),
             limits: LimitTable::default(),
             groups: groups::GroupSamples::default(),
+            events: events::RecentEvents::default(),
         }
     }
 }

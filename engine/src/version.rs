@@ -27,11 +27,13 @@ impl Version {
     /// Marks the latest snapshot in the logs of the group and transaction coordinators, and adds cluster operations and
     /// the index of append times.
     pub const V5: Version = Version(5);
+    /// Adds the connections through which one node's HTTP API sends a caller's requests to other brokers.
+    pub const V6: Version = Version(6);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V5;
+    pub const LATEST: Version = Version::V6;
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {

@@ -252,16 +252,19 @@ fn server_modules_have_no_cycles() {
     assert!(left.is_empty(), "{left:#?}");
 }
 
-/// Paths that may use standard library sockets and threads: the `Io` backend, the metrics, logging and supervisor
-/// threads, and the admin client, which runs outside the broker.
-const MAY_BYPASS_IO: [&str; 7] = [
-    "server/src/remote_store.rs",
+/// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
+/// with its connections for the HTTP API. None of the last two runs on a core.
+const MAY_BYPASS_IO: [&str; 10] = [
+    "server/src/runtime.rs",
+    "server/src/stats/sampler.rs",
+    "server/src/gateway/connector.rs",
+    "server/src/admin/routing.rs",
     "server/src/admin/connection.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
     "server/src/logging.rs",
     "server/src/supervisor.rs",
-    "server/src/http/mod.rs",
+    "server/src/http/server.rs",
 ];
 
 #[test]

@@ -113,6 +113,7 @@ served! {
     CorelogLag,
     CorelogNodeStats,
     CorelogDiagnostics,
+    CorelogSummary,
 }
 
 impl Api {

@@ -18,6 +18,7 @@ use engine::limits::{
     CONNECTION_BYTES, CONNECTIONS_PER_CORE, RUNTIME_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors,
     max_unauthenticated_peers,
 };
+use engine::link::frame::Sender;
 use engine::memory::max_connections;
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
@@ -30,6 +31,7 @@ use engine::protocol::MAX_ELEMENTS;
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
+use crate::http_memory::HttpMemory;
 use crate::large_requests::LargeRequestPool;
 use crate::limits;
 use crate::logging::LevelControl;
@@ -39,6 +41,9 @@ use crate::security::authorizer::{AuthorizationCache, Authorizer};
 use crate::security::node::Security;
 use crate::security::preauth::HandshakePool;
 use crate::stats::clients::Queries;
+use crate::stats::history::{LagHistory, TrafficHistory};
+use crate::stats::shared_table::SharedTable;
+use crate::stats::summary::CachedTotals;
 use crate::stats::topics::{SharedTopicTable, TrafficBuffer};
 
 /// The node's startup configuration, shared by all cores.
@@ -81,6 +86,14 @@ pub struct SharedState {
     pub start_time_ms: OnceLock<i64>,
     /// The statistics of topics, partitions and data directories.
     pub topics: SharedTopicTable,
+    /// The current load of the node, and its traffic over the last hour. Empty in a simulation.
+    pub traffic_history: SharedTable<TrafficHistory>,
+    /// The lag of the node's groups over the last hour. Empty in a simulation.
+    pub lag_history: SharedTable<LagHistory>,
+    /// The memory budget of the HTTP server.
+    pub http_memory: Arc<HttpMemory>,
+    /// The identity of this process in inter-node frames. Set before clients can connect, except on a single node.
+    pub link_identity: OnceLock<Sender>,
     /// The open requests for the statistics of all cores.
     pub queries: Queries,
     /// A recent metadata image, for threads that are not cores.
@@ -132,6 +145,8 @@ pub struct Broker {
     pub quotas: Rc<QuotaManager>,
     /// The fetched records and the errors that this core has yet to publish.
     pub traffic: TrafficBuffer,
+    /// The last counts of partitions that a console has requested.
+    pub(crate) totals: RefCell<Option<CachedTotals>>,
     /// Notified when the node begins to shut down.
     pub stopping: Notify,
     /// Wakes the task that frees memory by closing slow connections. It is notified when a request has to wait for
@@ -215,6 +230,7 @@ impl Broker {
             authorizer,
             quotas,
             traffic: TrafficBuffer::default(),
+            totals: RefCell::default(),
             stopping: Notify::default(),
             memory_pressure: Notify::default(),
             large_log_requests: LargeRequestPool::default(),

@@ -148,10 +148,18 @@ pub struct Serve {
     /// 6.2 or later, and uses locked memory (ulimit -l)
     #[arg(long)]
     zero_copy_send: bool,
-    /// HTTP address for Prometheus metrics (/metrics) and health probes (/ready, /live), or off to disable them
-    /// [default: 127.0.0.1:9644, if the port is free]
+    /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
+    /// (/ready, /live), or off to disable them all [default: 127.0.0.1:9644, if the port is free]
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
+    /// Whether the --metrics address serves the web console and the admin API. read-only rejects all changes, including
+    /// new records [default: on]
+    #[arg(long, value_name = "on|read-only|off")]
+    console: Option<String>,
+    /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses, localhost
+    /// and the node's advertised names are always accepted. May be repeated
+    #[arg(long, value_name = "NAME")]
+    console_host: Vec<String>,
     /// Log level: off, error, warn, info, debug or trace. A list such as info,engine::quorum=debug sets levels for
     /// single modules. SIGHUP reads it again from the configuration file [default: info]
     #[arg(long, value_name = "LEVEL")]
@@ -273,6 +281,8 @@ pub struct Settings {
     pub zero_copy_send: bool,
     /// Address of the metrics endpoint; `None` if it is disabled.
     pub metrics: Option<MetricsAddress>,
+    /// The settings of the web console and the admin API.
+    pub console: ConsoleConfig,
     /// Whether the operator has accepted data loss with `--accept-loss`. A partition that lost acknowledged records to
     /// disk corruption rejects writes; this flag makes it writable again.
     pub accept_loss: bool,
@@ -288,6 +298,26 @@ pub struct MetricsAddress {
     /// True if this is the default address, because `--metrics` was not given. If the default port is already in use,
     /// the broker runs without a metrics endpoint.
     pub is_default: bool,
+}
+
+/// The settings of the web console and the admin API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsoleConfig {
+    /// The value of `--console`.
+    pub mode: ConsoleMode,
+    /// The DNS names, in lower case, that the Host header of a request without TLS may have.
+    pub hosts: Vec<String>,
+}
+
+/// The requests that the admin API accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConsoleMode {
+    /// All requests.
+    On,
+    /// Only requests that change nothing.
+    ReadOnly,
+    /// None. The console is not served either.
+    Off,
 }
 
 const DEFAULT_METRICS: &str = "127.0.0.1:9644";
@@ -474,6 +504,7 @@ impl Serve {
                 "--metrics and --listen both use address {address}; choose another port for --metrics."
             ));
         }
+        let console = self.console_config(&listeners)?;
         let cores = |flag: &str, text: &Option<String>| {
             text.as_deref().map(|text| parse_cores(text).map_err(|reason| format!("--{flag}: {reason}."))).transpose()
         };
@@ -510,6 +541,7 @@ impl Serve {
                 Some(size) => BypassPolicy::MinBatch(parse_journal_bypass(size)?),
             },
             metrics,
+            console,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
             journal_iops: self.journal_iops,
             zero_copy_send: self.zero_copy_send,
@@ -521,6 +553,24 @@ impl Serve {
             accept_loss: self.accept_loss,
             broker_configs,
         })
+    }
+
+    fn console_config(&self, listeners: &[ListenerConfig]) -> Result<ConsoleConfig, String> {
+        let mode = match self.console.as_deref() {
+            None | Some("on") => ConsoleMode::On,
+            Some("read-only") => ConsoleMode::ReadOnly,
+            Some("off") => ConsoleMode::Off,
+            Some(other) => return Err(format!("--console is '{other}'; expected on, read-only or off.")),
+        };
+        let is_name =
+            |host: &str| !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+        if let Some(host) = self.console_host.iter().find(|host| !is_name(host.trim())) {
+            return Err(format!("--console-host is '{host}'; expected a host name without a scheme or a port."));
+        }
+        let own = self.metrics.as_deref().and_then(listeners::parse_address).map(|(host, _)| host);
+        let advertised = listeners.iter().map(|listener| listener.advertised.host.as_str());
+        let hosts = self.console_host.iter().map(|host| host.trim()).chain(own).chain(advertised).chain(["localhost"]);
+        Ok(ConsoleConfig { mode, hosts: hosts.map(str::to_ascii_lowercase).collect() })
     }
 
     /// Adds the default listener if there is none. It is on loopback, except in a container whose only network setting
@@ -688,6 +738,8 @@ impl Serve {
             |text: String| text.parse().map_err(|_| format!("journal-iops is '{text}'; expected a positive number."));
         fill(&mut self.journal_iops, take("journal-iops").map(iops).transpose()?);
         fill(&mut self.metrics, take("metrics"));
+        fill(&mut self.console, take("console"));
+        fill_list(&mut self.console_host, take("console-host"));
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));
         let spin_us = take("spin-us").map(|text| number("spin-us", text)).transpose()?;
@@ -1079,6 +1131,8 @@ mod tests {
         assert!(rejected(&["--advertise", "0.0.0.0:9092"]).contains("wildcard address"));
         assert!(rejected(&["--advertise", "[::]:9092"]).contains("wildcard address"));
         assert!(rejected(&["--listen", "nonsense"]).contains("HOST:PORT"));
+        assert!(rejected(&["--console", "yes"]).contains("read-only"));
+        assert!(rejected(&["--console-host", "a.example.org:9644"]).contains("without a scheme or a port"));
         assert!(rejected(&["--metrics", "on"]).contains("HOST:PORT"));
         assert!(rejected(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
         assert!(rejected(&["--set", "num.partitions"]).contains("KEY=VALUE"));

@@ -241,6 +241,7 @@ fn is_repeatable(api_key: ApiKey) -> bool {
             | ApiKey::ReadShareGroupStateSummary
             | ApiKey::DescribeShareGroupOffsets
             | ApiKey::CorelogNodeStats
+            | ApiKey::CorelogSummary
     )
 }
 
@@ -287,6 +288,7 @@ fn serve<'c>(
         Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
         Api::CorelogNodeStats => Box::pin(handlers::node_stats::serve(broker, context)),
         Api::CorelogDiagnostics => Box::pin(handlers::diagnostics::serve(broker, context)),
+        Api::CorelogSummary => Box::pin(handlers::summary::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
         Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
         Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),

@@ -9,7 +9,7 @@
 //! - [`handlers`] call the shards and the controller.
 //!
 //! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
-//! [`logging`], of [`supervisor`] and of [`http`], which exports the counters recorded by [`stats`]. The operator
+//! [`logging`], of [`supervisor`] and of [`http`], which serves the console and the counters of [`stats`]. The operator
 //! commands in [`cli`] and the checks in [`host`] also use blocking I/O.
 
 /// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
@@ -37,9 +37,11 @@ pub mod config;
 pub mod connection;
 pub mod cores;
 pub mod dispatch;
+mod gateway;
 pub mod handlers;
 pub mod host;
 pub mod http;
+pub mod http_memory;
 pub mod large_requests;
 mod limit_monitor;
 pub mod limits;
@@ -50,6 +52,7 @@ pub mod remote_store;
 pub mod request;
 pub mod response_memory;
 pub mod run;
+mod runtime;
 pub mod security;
 pub mod sizing;
 pub mod stats;

@@ -148,18 +148,6 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// this long.
 pub const CORE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of an HTTP request to the metrics endpoint, in bytes. Browsers send a few hundred.
-pub const MAX_METRICS_REQUEST_BYTES: usize = 8 << 10;
-
-/// Maximum number of headers in an HTTP request to the metrics endpoint.
-pub const MAX_METRICS_HEADERS: usize = 64;
-
-/// Maximum number of concurrent requests to the metrics endpoint.
-pub const MAX_METRICS_CONNECTIONS: usize = 32;
-
-/// Timeout for reading a metrics request, and again for writing its response.
-pub const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Maximum number of log lines queued for output. Each takes a few hundred bytes.
 pub const LOG_QUEUE_LINES: usize = 1024;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use engine::io::{Class, Instant, Listener, Stream};
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::quotas;
-use engine::node::Accepted;
+use engine::node::{Accepted, Origin};
 use engine::stats::limits::{Limit, Usage};
 
 use crate::broker::Broker;
@@ -115,11 +115,7 @@ impl ConnectionLimiter {
     ///   capped at one quota window.
     fn admit(&mut self, broker: &Rc<Broker>, stream: Stream, peer: SocketAddr) -> Option<Stream> {
         let ip = peer.ip().to_canonical();
-        if addresses(broker).get(&ip).copied().unwrap_or(0)
-            >= broker.image().broker_values(broker.settings()).max_connections_from(ip)
-        {
-            broker.io().stats().connections.rejected.address.add(1);
-            broker.io().stats().limits[Limit::ConnectionsPerIp].count_reached(1);
+        if has_too_many_from(broker, ip) {
             return None;
         }
         let limit = quotas::connection_rate(&broker.image().quotas, ip);
@@ -177,6 +173,17 @@ impl WarningThrottle {
     }
 }
 
+/// Returns true, and counts a rejection, if `ip` has reached `max.connections.per.ip`.
+fn has_too_many_from(broker: &Broker, ip: IpAddr) -> bool {
+    let count = addresses(broker).get(&ip).copied().unwrap_or(0);
+    let has_too_many = count >= broker.image().broker_values(broker.settings()).max_connections_from(ip);
+    if has_too_many {
+        broker.io().stats().connections.rejected.address.add(1);
+        broker.io().stats().limits[Limit::ConnectionsPerIp].count_reached(1);
+    }
+    has_too_many
+}
+
 /// Returns the use of the two connection limits that apply to listener number `index`: the node's and its own.
 fn connection_usage(broker: &Broker, index: usize) -> [Usage; 2] {
     let listener = &broker.config.security.listeners[index];
@@ -217,11 +224,31 @@ async fn wait_for_capacity(broker: &Broker, index: usize) {
 
 fn assign_to_core(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
     let stream = stream.detach().expect("a newly accepted stream has no other references");
+    count(broker, accepted);
+    broker.core.hand_over(core, stream, Origin::Listener(accepted));
+}
+
+/// Counts a connection of the HTTP API as one that a listener has accepted.
+///
+/// # Errors
+/// The name of the setting whose limit has been reached.
+pub(crate) fn try_count(broker: &Broker, accepted: Accepted) -> Result<(), &'static str> {
+    if connection_usage(broker, accepted.listener).iter().any(|usage| usage.used >= usage.capacity) {
+        broker.io().stats().limits[Limit::Connections].count_reached(1);
+        return Err("max.connections");
+    }
+    if has_too_many_from(broker, accepted.peer.ip().to_canonical()) {
+        return Err("max.connections.per.ip");
+    }
+    count(broker, accepted);
+    Ok(())
+}
+
+fn count(broker: &Broker, accepted: Accepted) {
     broker.config.shared.connections.fetch_add(1, Ordering::Relaxed);
     broker.config.security.listeners[accepted.listener].connections.fetch_add(1, Ordering::Relaxed);
     *addresses(broker).entry(accepted.peer.ip().to_canonical()).or_default() += 1;
     broker.io().stats().connections.accepted.add(1);
-    broker.core.hand_over(core, stream, accepted);
 }
 
 /// Removes a closed connection from the node, listener and per-IP counts.

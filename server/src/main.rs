@@ -17,11 +17,13 @@ use corelog::config::{self, Serve, Settings, check_address_space, check_descript
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{Host, checks, cpus};
+use corelog::http_memory::HttpMemory;
 use corelog::logging::LevelControl;
 use corelog::remote_store::RemoteStore;
 use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
+use corelog::stats::sampler;
 use corelog::supervisor::{self, Notifier, Phase};
 use corelog::{http, logging, run};
 use engine::io::mailbox::Mailbox;
@@ -82,12 +84,13 @@ fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan) -> Result
     let notifier = Notifier::start(&config)
         .map_err(|error| format!("Cannot notify the service manager through NOTIFY_SOCKET: {error}."))?;
     allocator::tune_for_limit(config.node.memory_bytes);
-    if let Some(listener) = http::listen(settings.metrics)? {
-        http::serve(listener, config.clone(), &plan)
-            .map_err(|error| format!("Cannot start the metrics thread: {error}."))?;
+    let mailboxes = node_mailboxes(&config.node);
+    let console_url = http::server::start(settings, &config, mailboxes[0].external_sender())?;
+    if config.node.is_broker() {
+        sampler::start(config.clone()).map_err(|error| format!("Cannot start the history thread: {error}."))?;
     }
-    let mailboxes = node_mailboxes(&config.node).into_iter().map(Some).collect();
-    let node = Arc::new(Node { config, plan: plan.clone(), notifier, mailboxes: Mutex::new(mailboxes) });
+    let mailboxes = Mutex::new(mailboxes.into_iter().map(Some).collect());
+    let node = Arc::new(Node { config, plan: plan.clone(), notifier, console_url, mailboxes });
     let specs = core_specs(&plan, settings.spin);
     uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
@@ -168,7 +171,8 @@ fn broker_config(
     }
     let security = security(settings, &node.settings)?;
     let has_volatile_storage = checks::has_volatile_storage(host, settings);
-    let shared = SharedState { log_levels, cpus: plan.all(), ..SharedState::default() };
+    let http_memory = Arc::new(HttpMemory::new(memory_bytes));
+    let shared = SharedState { log_levels, cpus: plan.all(), http_memory, ..SharedState::default() };
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 
@@ -218,6 +222,8 @@ struct Node {
     plan: CorePlan,
     /// `None` unless the node runs under systemd.
     notifier: Option<Arc<Notifier>>,
+    /// `None` unless the node serves the web console.
+    console_url: Option<String>,
     /// Each core's queue for messages from other cores. A core takes its entry at startup, leaving `None`.
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
 }
@@ -243,6 +249,9 @@ impl Node {
             let listeners = listeners.collect::<Vec<_>>().join(" and ");
             let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {listeners}") };
             let data_dirs = config::format_dirs(&self.config.node.data_dirs);
+            if let Some(url) = &self.console_url {
+                tracing::info!("web console on {url}");
+            }
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
             if let Some(notifier) = &self.notifier {
                 notifier.advance(Phase::Running);

@@ -1,7 +1,7 @@
 //! The object store of tiered storage: a directory or an S3 bucket, through the `object_store` library.
 //!
-//! Requests run on a small tokio runtime on the helper CPUs, and wake the requesting core when they end. The library's
-//! retries are off, because the engine has its own. The runtime is never shut down, so a hung store cannot delay an exit.
+//! Requests run on the tokio runtime of the helper CPUs, and wake the requesting core when they end. The library's
+//! retries are off, because the engine has its own.
 
 mod buffers;
 
@@ -11,22 +11,18 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use engine::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
-use engine::io::{Io, LocalFuture, uring};
+use engine::io::{Io, LocalFuture};
 use futures_lite::StreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, GetOptions, GetResultPayload, ObjectStoreExt, RetryConfig};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
 use self::buffers::BufferPool;
-
-/// The threads that run requests. They mostly hash and copy.
-const WORKER_THREADS: usize = 2;
-/// Limits the threads that a hung mount can hold.
-const MAX_FILE_THREADS: usize = 64;
+use crate::runtime;
 
 type Client = Arc<dyn object_store::ObjectStore>;
 
@@ -161,32 +157,14 @@ impl RemoteStore {
                 (Some(client), config.s3_builder(bucket).get_config_value(&AmazonS3ConfigKey::Endpoint).is_none())
             }
         };
-        let (sender, receiver) = std::sync::mpsc::channel();
-        // The runtime's threads inherit this thread's CPUs, priority and signal mask.
-        let run = move || {
-            let mut builder = Builder::new_multi_thread();
-            builder
-                .worker_threads(WORKER_THREADS)
-                .max_blocking_threads(MAX_FILE_THREADS)
-                .thread_name("remote")
-                .enable_all();
-            match builder.build() {
-                Ok(runtime) => {
-                    drop(sender.send(Ok(runtime.handle().clone())));
-                    runtime.block_on(std::future::pending())
-                }
-                Err(error) => drop(sender.send(Err(error))),
-            }
-        };
-        let runtime = uring::spawn_background_thread("remote", run)
-            .and_then(|()| receiver.recv().map_err(std::io::Error::other)?);
         Ok(Arc::new(RemoteStore {
             backend: Arc::new(Backend {
                 config: config.clone(),
                 client: Mutex::new(client),
                 buffers: BufferPool::default(),
             }),
-            runtime: runtime.map_err(|error| format!("Cannot start the threads of the remote store: {error}."))?,
+            runtime: runtime::handle()
+                .map_err(|error| format!("Cannot start the threads of the remote store: {error}."))?,
             needs_read_back: config.verify.unwrap_or(!is_aws),
         }))
     }

@@ -177,6 +177,8 @@ async fn serve_until_stopped(
         for (index, socket) in sockets.into_iter().enumerate() {
             broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, index));
         }
+        shared.set_image(broker.image().share());
+        broker.core.link_identity().into_iter().for_each(|identity| _ = shared.link_identity.set(identity));
         shared.listening.store(true, Ordering::Relaxed);
         ready(&broker.image().cluster_id, &addresses);
         future::pending::<Result<(), FatalError>>().await
@@ -232,8 +234,8 @@ async fn wait_for(core: &Core, flag: &AtomicBool) {
 /// Spawns a task for each connection that the acceptor assigns to this core.
 async fn receive_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     while !broker.is_stopping() {
-        let (stream, accepted) = broker.core.next_connection().await;
-        broker.io().spawn(Class::Foreground, connection::serve(broker.clone(), connections.clone(), stream, accepted));
+        let (stream, origin) = broker.core.next_connection().await;
+        broker.io().spawn(Class::Foreground, connection::serve(broker.clone(), connections.clone(), stream, origin));
     }
 }
 

@@ -1,12 +1,16 @@
-//! Records the statistics that [`crate::http`] exports and that CorelogNodeStats reports.
+//! Records the statistics that [`crate::http`] exports and that CorelogNodeStats and CorelogSummary report.
 //!
 //! The request path calls one function here per event. The statistics never affect behaviour.
 
 pub mod clients;
+pub mod history;
 pub(crate) mod node;
 pub mod publisher;
 pub(crate) mod ranking;
 pub mod report;
+pub mod sampler;
+pub mod shared_table;
+pub(crate) mod summary;
 pub mod topics;
 
 use engine::io::{Instant, Io};

@@ -13,7 +13,7 @@ use engine::io::uring::{self, Hangups};
 
 use crate::broker::BrokerConfig;
 use crate::config::Serve;
-use crate::http;
+use crate::http::monitoring;
 use crate::limits::HEARTBEAT_INTERVAL;
 
 /// Starts the thread that handles SIGHUP. It resets the log level to the value that a restart with `flags` would use, and
@@ -97,7 +97,7 @@ impl Notifier {
             }
             Phase::Starting => "STATUS=Recovering data",
             Phase::Running if !self.is_live() => "READY=1\nSTATUS=A core is stalled",
-            Phase::Running if !http::is_ready(&self.config.shared) => "READY=1\nSTATUS=Not ready; see the log",
+            Phase::Running if !monitoring::is_ready(&self.config.shared) => "READY=1\nSTATUS=Not ready; see the log",
             Phase::Running => "READY=1\nSTATUS=Ready",
             Phase::Stopping => "STOPPING=1\nSTATUS=Stopping",
         };
@@ -108,7 +108,7 @@ impl Notifier {
     }
 
     fn is_live(&self) -> bool {
-        http::is_live(&self.config.shared, self.config.node.shards, uring::now())
+        monitoring::is_live(&self.config.shared, self.config.node.shards, uring::now())
     }
 
     fn send(&self, message: &str) -> bool {

@@ -112,6 +112,7 @@ apis! {
     CorelogLag => CorelogLagRequest;
     CorelogNodeStats => CorelogNodeStatsRequest;
     CorelogDiagnostics => CorelogDiagnosticsRequest;
+    CorelogSummary => CorelogSummaryRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

@@ -53,6 +53,23 @@ pub struct Mailbox<M> {
     inboxes: Vec<Arc<Inbox<M>>>,
 }
 
+/// A handle through which a thread that is not a core sends messages to the cores. It has no place in a simulation.
+pub struct ExternalSender<M>(Vec<Arc<Inbox<M>>>);
+
+impl<M> ExternalSender<M> {
+    /// Sends `message` to core `to`.
+    pub fn send(&self, to: usize, message: M) {
+        self.0[to].push(message);
+    }
+}
+
+impl<M> Inbox<M> {
+    fn push(&self, message: M) {
+        self.ready.push(message);
+        self.waker.wake();
+    }
+}
+
 /// Creates a connected set of mailboxes, one for each of `cores` cores.
 pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
     let inbox = |_| {
@@ -73,16 +90,18 @@ impl<M: Send + 'static> Mailbox<M> {
         Cost::Messages.add(1);
         let inbox = &self.inboxes[to];
         match &io.0 {
-            Backend::Uring(_) => {
-                inbox.ready.push(message);
-                inbox.waker.wake();
-            }
+            Backend::Uring(_) => inbox.push(message),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => {
                 inbox.staged[self.core].push(message);
                 io.deliver(to, inbox.clone());
             }
         }
+    }
+
+    /// Returns a handle for a thread that is not a core.
+    pub fn external_sender(&self) -> ExternalSender<M> {
+        ExternalSender(self.inboxes.clone())
     }
 
     /// Returns true if no message is waiting to be received.

@@ -754,6 +754,13 @@ enum StreamBackend {
 /// A connection that is being moved from one core to another.
 pub struct DetachedStream(DetachedBackend, Option<Box<(rustls::Connection, BytesMut)>>);
 
+impl DetachedStream {
+    /// Wraps one end of a socket pair, so that a core of the io_uring backend can serve a thread of its own process.
+    pub fn local(socket: std::os::unix::net::UnixStream) -> DetachedStream {
+        DetachedStream(DetachedBackend::Uring(uring::DetachedUringStream::local(socket)), None)
+    }
+}
+
 enum DetachedBackend {
     Uring(uring::DetachedUringStream),
     #[cfg(feature = "sim")]
@@ -768,6 +775,11 @@ impl Stream {
     pub fn with_tls(self, connection: impl Into<rustls::Connection>) -> Stream {
         assert!(self.tls.is_none(), "TLS is already enabled on this connection");
         Stream { tls: Some(Rc::new(tls::Session::new(connection.into()))), ..self }
+    }
+
+    /// Turns zero-copy sends off for this handle. Only TCP sockets support them.
+    pub fn without_zero_copy(self) -> Stream {
+        Stream { zero_copy: None, ..self }
     }
 
     /// Returns true if the connection uses TLS.

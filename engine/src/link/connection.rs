@@ -60,8 +60,16 @@ pub enum Channel {
     MetadataLog,
     /// Metadata quorum traffic of [`TrafficClass::Admin`].
     Admin,
+    /// Kafka requests that a node sends for a caller of its HTTP API. No frames follow the handshake.
+    Gateway,
 }
-variants!(Channel { 1 => Metadata, 2 => Shards(route), #[since(V2)] 3 => MetadataLog, #[since(V2)] 4 => Admin });
+variants!(Channel {
+    1 => Metadata,
+    2 => Shards(route),
+    #[since(V2)] 3 => MetadataLog,
+    #[since(V2)] 4 => Admin,
+    #[since(V6)] 5 => Gateway,
+});
 
 /// A class of metadata quorum messages. Each has its own connection and queues, so that no message waits behind one of
 /// another class. Messages of different classes can overtake each other.
@@ -114,6 +122,24 @@ pub struct ShardPeer {
     pub version: Version,
 }
 
+/// An accepted connection that leaves the metadata core after the handshake, without its socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Handover {
+    /// A connection of [`Channel::Shards`].
+    Shard(ShardPeer),
+    /// A connection of [`Channel::Gateway`] from this process.
+    Gateway(Sender),
+}
+
+impl Handover {
+    /// Returns the process that opened the connection.
+    pub fn sender(&self) -> Sender {
+        match self {
+            Handover::Shard(ShardPeer { sender, .. }) | Handover::Gateway(sender) => *sender,
+        }
+    }
+}
+
 /// One end of a connection, as it introduces itself in the handshake.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Greeting {
@@ -143,6 +169,12 @@ impl Greeting {
 
     pub(super) fn keep_alive(&self) -> Bytes {
         frame::keep_alive(&self.sender, self.offer)
+    }
+
+    /// Returns the initiator's part of the handshake, or `None` if the cluster has not finalized the version of the
+    /// preamble's channel.
+    pub fn opening(&self, preamble: Preamble) -> Option<Vec<Bytes>> {
+        Some([vec![self.keep_alive()], frame::encode(&self.sender, self.offer.min, &preamble)?].concat())
     }
 }
 
@@ -176,9 +208,10 @@ pub async fn open(
 
 /// Performs the initiator's part of the handshake.
 async fn greet(io: &Io, stream: &Stream, local: Greeting, preamble: Preamble) -> io::Result<Greeting> {
-    let preamble = frame::encode(&local.sender, local.offer.min, &preamble)
-        .expect("a kind of connection is used only once the cluster has finalized its version");
-    stream.write([vec![local.keep_alive()], preamble].concat()).await?;
+    let opening = local.opening(preamble);
+    stream
+        .write(opening.expect("a kind of connection is used only once the cluster has finalized its version"))
+        .await?;
     let mut reader = FrameReader::unbuffered(io, stream);
     let header = reader.read_accepted_header(|_| Some(MAX_NON_MEMBER_FRAME_BYTES)).await?;
     // A shard of a build without negotiation begins with a periodic message, which may be skipped.

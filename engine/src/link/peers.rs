@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::connection::{
-    self, Channel, Greeting, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble,
+    self, Channel, Greeting, Handover, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble,
     RECONNECT_DELAY, ShardPeer, ShutdownOnDrop, TrafficClass,
 };
 use super::eviction::select_eviction_victim;
@@ -62,9 +62,8 @@ pub enum Event<M> {
     /// The node with this id is not running: each of its addresses refused two connections in a row. The event repeats
     /// while that lasts.
     Refused(i32),
-    /// Another node opened a connection for partition traffic. It must be handed to the local shard that the route
-    /// names.
-    Stream(ShardPeer, Stream),
+    /// Another node opened a connection that a shard must serve.
+    Stream(Handover, Stream),
 }
 
 /// A message that [`Peers`] can send.
@@ -426,16 +425,17 @@ impl<M: PeerMessage> Peers<M> {
     /// Authenticates an inbound connection, then handles it according to its kind:
     ///
     /// - Metadata traffic is served here until the connection fails.
-    /// - For partition traffic, returns after the handshake, so that the caller can hand the connection to the right
+    /// - For other traffic, returns after the handshake, so that the caller can hand the connection to the right
     ///   core.
-    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<ShardPeer> {
+    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<Handover> {
         let (io, stream) = (&self.io, &accepted.stream);
         connection::with_timeout(io, LINK_TIMEOUT, self.trust.authenticate(stream))
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
         let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;
         let class = match channel {
-            Channel::Shards(route) => return Ok(ShardPeer { sender, route, version }),
+            Channel::Shards(route) => return Ok(Handover::Shard(ShardPeer { sender, route, version })),
+            Channel::Gateway => return Ok(Handover::Gateway(sender)),
             Channel::Metadata => TrafficClass::Control,
             Channel::MetadataLog => TrafficClass::Log,
             Channel::Admin => TrafficClass::Admin,
@@ -487,7 +487,7 @@ impl<M: PeerMessage> Peers<M> {
                     "rejected a connection for {channel:?} because one of the two nodes has not joined a cluster yet"
                 )));
             }
-            Channel::Shards(_) | Channel::MetadataLog | Channel::Admin => {}
+            Channel::Shards(_) | Channel::MetadataLog | Channel::Admin | Channel::Gateway => {}
         }
         stream.write(vec![self.greeting().keep_alive()]).await?;
         Ok((from, channel, version?))

@@ -112,14 +112,26 @@ impl Trust {
     /// Enables TLS on an outbound connection to `address` (`HOST:PORT`), if TLS is configured. Call
     /// [`Trust::authenticate`] next.
     pub(super) fn as_client(&self, stream: Stream, address: &str) -> io::Result<Stream> {
-        let Some((_, config)) = self.configs() else { return Ok(stream) };
+        Ok(match self.client_session(address)? {
+            Some(session) => stream.with_tls(session),
+            None => stream,
+        })
+    }
+
+    /// Returns the TLS state for an outbound connection to `address` (`HOST:PORT`), or `None` if TLS is not configured.
+    /// After the handshake, the peer's certificate must pass [`Trust::check_node`].
+    ///
+    /// # Errors
+    /// If the host is not a valid name.
+    pub fn client_session(&self, address: &str) -> io::Result<Option<ClientConnection>> {
+        let Some((_, config)) = self.configs() else { return Ok(None) };
         let name = match address.rsplit_once(':').filter(|_| self.node_check.get().is_some()) {
             Some((host, _)) => {
                 ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?
             }
             None => node_name(),
         };
-        Ok(stream.with_tls(ClientConnection::new(config, name).map_err(io::Error::other)?))
+        ClientConnection::new(config, name).map(Some).map_err(io::Error::other)
     }
 
     /// Enables TLS on an inbound connection, if TLS is configured.

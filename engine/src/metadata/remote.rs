@@ -143,7 +143,7 @@ impl RemoteMetadata {
     }
 
     /// Returns the indexes of the topic's partitions that have a pointer.
-    pub(crate) fn partitions_of(&self, topic_id: Uuid) -> impl Iterator<Item = i32> {
+    pub fn partitions_of(&self, topic_id: Uuid) -> impl Iterator<Item = i32> {
         self.pointers.range((topic_id, 0)..=(topic_id, i32::MAX)).map(|((_, partition), _)| *partition)
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::core::{BrokerState, Core, Message};
+use super::core::{BrokerState, Core, Message, Origin};
 use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
@@ -25,7 +25,7 @@ use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, YieldBudget};
 use crate::limits::{MAX_ISR_CHANGES_PER_REQUEST, max_unauthenticated_peers};
-use crate::link::connection::ShardPeer;
+use crate::link::connection::{Handover, ShardPeer};
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::PartitionId;
@@ -276,7 +276,7 @@ impl Core {
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
-        let events = EventLog::default();
+        let events = EventLog::new(self.io());
         let vote = Vote::new(self, &member, member.joined().await.directory_id, self.cluster_address());
         let publish = async {
             loop {
@@ -363,7 +363,7 @@ impl Core {
             MemberEvent::StaleMetadata => (0..self.shards()).for_each(|shard| self.send(shard, Message::StaleMetadata)),
             // A peer that assumes a different shard count has not seen this incarnation's registration yet, and is
             // disconnected.
-            MemberEvent::Stream(peer @ ShardPeer { route, .. }, stream)
+            MemberEvent::Stream(Handover::Shard(peer @ ShardPeer { route, .. }), stream)
                 if route.to_shards as usize == self.shards()
                     && route.to < route.to_shards
                     && route.from < route.from_shards =>
@@ -372,6 +372,10 @@ impl Core {
                     .detach()
                     .into_iter()
                     .for_each(|stream| self.send(route.to as usize, Message::Stream(peer, stream)));
+            }
+            MemberEvent::Stream(Handover::Gateway(_), stream) if self.shards() > 0 => {
+                let shard = self.io().random_u64() as usize % self.shards();
+                stream.detach().into_iter().for_each(|stream| self.hand_over(shard, stream, Origin::Gateway));
             }
             MemberEvent::Stream(.., stream) => stream.shutdown(),
         }

@@ -82,7 +82,7 @@ pub enum Message {
     /// The controller's reply to a request from the receiving core. The number is the id of that request.
     ControlReply(u64, ControllerReply),
     /// A client connection for the receiving core to serve.
-    Connection(DetachedStream, Accepted),
+    Connection(DetachedStream, Origin),
     /// Notifies [`Core::signals`] on the receiving core.
     Signal,
     /// A request to tell the controller that this broker is ready or is stopping:
@@ -99,7 +99,17 @@ pub enum Message {
     Stream(ShardPeer, DetachedStream),
 }
 
-/// The origin of an accepted client connection.
+/// The origin of a client connection.
+#[derive(Debug, Clone, Copy)]
+pub enum Origin {
+    /// A listener has accepted the connection.
+    Listener(Accepted),
+    /// The HTTP API of this node, or of another authenticated node, has opened the connection. It is trusted to name
+    /// its caller.
+    Gateway,
+}
+
+/// A client and its listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Accepted {
     /// The client's address.
@@ -177,6 +187,7 @@ pub(crate) struct CoreState {
     /// The latest metadata image that every core has applied.
     pub(super) published: PublishedImage,
     pub(super) shard: RefCell<Option<Rc<Shard>>>,
+    pub(super) link_identity: Cell<Option<Sender>>,
     pub(super) next_token: Cell<u64>,
     pub(super) replies: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     pub(super) control_replies: RefCell<BTreeMap<u64, local::Sender<ControllerReply>>>,
@@ -184,7 +195,7 @@ pub(crate) struct CoreState {
     /// cluster metadata.
     pub(super) controls: RefCell<VecDeque<(usize, u64, ControllerRequest)>>,
     pub(super) control_notify: Notify,
-    pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
+    pub(super) connections: RefCell<VecDeque<(DetachedStream, Origin)>>,
     pub(super) connection_notify: Notify,
     pub(super) signals: Notify,
     pub(super) memory_budget: MemoryBudget,
@@ -261,6 +272,11 @@ impl Core {
     #[inline]
     pub fn image(&self) -> LocalImage {
         self.0.published.borrow().clone()
+    }
+
+    /// Returns the identity of this process in inter-node frames. `None` in single-node mode, and without a shard.
+    pub fn link_identity(&self) -> Option<Sender> {
+        self.0.link_identity.get()
     }
 
     /// Returns a weak reference to this core.
@@ -482,16 +498,16 @@ impl Core {
     }
 
     /// Passes a client connection to another core, which receives it from [`Core::next_connection`].
-    pub fn hand_over(&self, core: usize, stream: DetachedStream, accepted: Accepted) {
+    pub fn hand_over(&self, core: usize, stream: DetachedStream, origin: Origin) {
         assert!(core < self.config().serving_cores(), "a broker's metadata core must not be given client connections");
-        self.send(core, Message::Connection(stream, accepted));
+        self.send(core, Message::Connection(stream, origin));
     }
 
     /// Waits for the next client connection passed to this core.
-    pub async fn next_connection(&self) -> (Stream, Accepted) {
-        let (stream, accepted) =
+    pub async fn next_connection(&self) -> (Stream, Origin) {
+        let (stream, origin) =
             self.0.connection_notify.wait_until(|| self.0.connections.borrow_mut().pop_front()).await;
-        (self.0.io.adopt(stream), accepted)
+        (self.0.io.adopt(stream), origin)
     }
 
     /// Shuts down every shard. Returns true if all stopped cleanly, so that the next startup has nothing to replay.
@@ -578,8 +594,8 @@ impl Core {
                 let sender = self.0.control_replies.borrow_mut().remove(&token);
                 sender.expect("a controller reply must match a pending request").send(reply);
             }
-            Message::Connection(stream, accepted) => {
-                self.0.connections.borrow_mut().push_back((stream, accepted));
+            Message::Connection(stream, origin) => {
+                self.0.connections.borrow_mut().push_back((stream, origin));
                 self.0.connection_notify.notify();
             }
             Message::Signal => self.0.signals.notify(),

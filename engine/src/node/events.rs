@@ -3,29 +3,44 @@
 //!
 //! Events come from comparing consecutive metadata images. Changes of brokers, voters, features, operations and topics
 //! are logged at once. Changes of leaders and ISRs are counted, and [`EventLog::log_partition_changes`] logs one summary
-//! for all of them. The number of lines therefore does not grow with the number of partitions.
+//! for all of them. The number of lines therefore does not grow with the number of partitions. The latest events also
+//! stay in memory, for the HTTP API.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::health::ClusterTotals;
-use crate::io::YieldBudget;
+use crate::io::{Io, YieldBudget};
 use crate::metadata::brokers::{Broker, FenceReason};
 use crate::metadata::features::{self, CORELOG_VERSION};
 use crate::metadata::image::Topic;
-use crate::metadata::operations::{Operation, OperationState, Progress};
+use crate::metadata::operations::{Goal, Operation, OperationState, Progress};
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataDelta, MetadataImage};
+use crate::stats::events::ClusterEvent;
 
 /// Maximum number of topics or partitions that one line names.
 const MAX_NAMES: usize = 3;
 /// The number of scanned partitions that count as one unit of a [`YieldBudget`].
 pub(super) const PARTITIONS_PER_COST: usize = 16;
 
+/// Logs an event with the given fields, and keeps it in memory. `$topics` are the topics that the message names.
+macro_rules! event {
+    ($io:expr, $level:ident, [$($fields:tt)*], $($format:tt)+) => {
+        event!($io, $level, Vec::new(), [$($fields)*], $($format)+)
+    };
+    ($io:expr, $level:ident, $topics:expr, [$($fields:tt)*], $($format:tt)+) => {{
+        let message = format!($($format)+);
+        tracing::event!(tracing::Level::$level, $($fields)* "{message}");
+        let (time_ms, is_warning) = ($io.wall_clock_ms(), tracing::Level::$level == tracing::Level::WARN);
+        $io.stats().events.push(ClusterEvent { time_ms, is_warning, message, topics: $topics });
+    }};
+}
+
 /// Logs the changes between metadata images.
-#[derive(Default)]
 pub(super) struct EventLog {
+    io: Io,
     /// The changes since the last summary.
     partitions: RefCell<PartitionChanges>,
 }
@@ -35,13 +50,16 @@ pub(super) struct EventLog {
 struct Names {
     count: usize,
     first: Vec<String>,
+    /// The topics of `first`.
+    topics: Vec<String>,
 }
 
 impl Names {
-    fn add(&mut self, name: impl fmt::Display) {
+    fn add(&mut self, topic: &str, name: impl fmt::Display) {
         self.count += 1;
         if self.first.len() < MAX_NAMES {
             self.first.push(name.to_string());
+            self.topics.push(topic.to_owned());
         }
     }
 
@@ -83,6 +101,10 @@ struct TopicChanges {
 }
 
 impl EventLog {
+    pub(super) fn new(io: &Io) -> EventLog {
+        EventLog { io: io.clone(), partitions: RefCell::default() }
+    }
+
     /// Logs or counts the changes from `before` to `after`, which `delta` lists.
     pub(super) async fn record(
         &self,
@@ -91,40 +113,41 @@ impl EventLog {
         delta: &MetadataDelta,
         yield_budget: &YieldBudget,
     ) {
+        let io = &self.io;
         // A single node registers itself at every start, and has no other nodes.
         if delta.has_brokers && !after.voters.is_empty() {
-            log_brokers(before, after, yield_budget).await;
+            log_brokers(io, before, after, yield_budget).await;
         }
-        log_voters(before, after);
-        log_features(before, after);
-        log_operations(before, after);
+        log_voters(io, before, after);
+        log_features(io, before, after);
+        log_operations(io, before, after);
         let mut topics = TopicChanges::default();
         for id in &delta.topics {
             let (old, new) = (before.topics.get(id), after.topics.get(id));
             yield_budget.spend(1 + new.map_or(0, |topic| topic.partitions.len()) / PARTITIONS_PER_COST).await;
             match (old, new) {
                 (Some(old), Some(new)) => self.compare(old, new, after, &mut topics),
-                (None, Some(new)) => topics.created.add(&new.name),
-                (Some(old), None) => topics.deleted.add(&old.name),
+                (None, Some(new)) => topics.created.add(&new.name, &new.name),
+                (Some(old), None) => topics.deleted.add(&old.name, &old.name),
                 (None, None) => {}
             }
         }
-        topics.log();
+        topics.log(io);
     }
 
     fn compare(&self, old: &Topic, new: &Topic, image: &MetadataImage, topics: &mut TopicChanges) {
         if new.partitions.len() > old.partitions.len() {
-            topics.grown.add(&new.name);
+            topics.grown.add(&new.name, &new.name);
         }
         if new.configs != old.configs {
-            topics.reconfigured.add(&new.name);
+            topics.reconfigured.add(&new.name, &new.name);
         }
         let mut partitions = self.partitions.borrow_mut();
         for (index, (old, state)) in old.partitions.iter().zip(&new.partitions).enumerate() {
             if old.partition_epoch != state.partition_epoch {
                 let name = format_args!("{}-{index}", new.name);
-                topics.add_partition(name, old, state);
-                partitions.add(name, old, state, image);
+                topics.add_partition(&new.name, name, old, state);
+                partitions.add(&new.name, name, old, state, image);
             }
         }
     }
@@ -133,6 +156,8 @@ impl EventLog {
     pub(super) fn log_partition_changes(&self, totals: ClusterTotals) {
         let PartitionChanges { elected, leaderless, isr } = self.partitions.take();
         let is_failure = leaderless.count > 0 || isr.keys().any(|(event, _)| *event != IsrEvent::Joined);
+        let named = isr.values().chain(elected.values()).chain([&leaderless]).flat_map(|names| &names.topics);
+        let topics = Vec::from_iter(BTreeSet::from_iter(named).into_iter().cloned());
         let isr = isr.iter().filter_map(|((event, id), names)| {
             let names = names.phrase("partition")?;
             Some(match event {
@@ -148,45 +173,52 @@ impl EventLog {
         let text = leaderless.into_iter().chain(isr).chain(elected).collect::<Vec<_>>().join("; ");
         let ClusterTotals { under_replicated, under_min_isr, leaderless } = totals;
         if is_failure {
-            tracing::warn!(under_replicated, under_min_isr, leaderless, "{text}");
+            event!(self.io, WARN, topics, [under_replicated, under_min_isr, leaderless,], "{text}");
         } else if !text.is_empty() {
-            tracing::info!(under_replicated, under_min_isr, leaderless, "{text}");
+            event!(self.io, INFO, topics, [under_replicated, under_min_isr, leaderless,], "{text}");
         }
     }
 }
 
 impl PartitionChanges {
-    fn add(&mut self, name: fmt::Arguments<'_>, old: &PartitionState, new: &PartitionState, image: &MetadataImage) {
+    fn add(
+        &mut self,
+        topic: &str,
+        name: fmt::Arguments<'_>,
+        old: &PartitionState,
+        new: &PartitionState,
+        image: &MetadataImage,
+    ) {
         match new.leader {
             leader if leader == old.leader => {}
-            NO_LEADER => self.leaderless.add(name),
-            leader => self.elected.entry(leader).or_default().add(name),
+            NO_LEADER => self.leaderless.add(topic, name),
+            leader => self.elected.entry(leader).or_default().add(topic, name),
         }
         // The log of reassignments covers the replicas that were removed.
         for &id in old.isr.iter().filter(|id| !new.isr.contains(id) && new.replicas.contains(id)) {
             let event = if image.is_fenced(id) { IsrEvent::LeftFenced } else { IsrEvent::LeftLagging };
-            self.isr.entry((event, id)).or_default().add(name);
+            self.isr.entry((event, id)).or_default().add(topic, name);
         }
         for &id in new.isr.iter().filter(|id| !old.isr.contains(id)) {
-            self.isr.entry((IsrEvent::Joined, id)).or_default().add(name);
+            self.isr.entry((IsrEvent::Joined, id)).or_default().add(topic, name);
         }
     }
 }
 
 impl TopicChanges {
-    fn add_partition(&mut self, name: fmt::Arguments<'_>, old: &PartitionState, new: &PartitionState) {
+    fn add_partition(&mut self, topic: &str, name: fmt::Arguments<'_>, old: &PartitionState, new: &PartitionState) {
         let is_target_new = (&old.adding, &old.removing) != (&new.adding, &new.removing);
         if new.is_being_reassigned() && is_target_new {
-            self.reassignments_started.add(name);
+            self.reassignments_started.add(topic, name);
         } else if !new.is_being_reassigned() && (is_target_new || old.replicas != new.replicas) {
-            self.reassignments_ended.add(format_args!("{name} on {:?}", new.replicas));
+            self.reassignments_ended.add(topic, format_args!("{name} on {:?}", new.replicas));
         }
         if new.unclean_epoch != old.unclean_epoch {
-            self.elected_uncleanly.add(format_args!("{name} by broker {}", new.leader));
+            self.elected_uncleanly.add(topic, format_args!("{name} by broker {}", new.leader));
         }
     }
 
-    fn log(&self) {
+    fn log(&self, io: &Io) {
         for (event, names, noun) in [
             ("deleted", &self.deleted, "topic"),
             ("created", &self.created, "topic"),
@@ -195,17 +227,26 @@ impl TopicChanges {
             ("started the reassignment of", &self.reassignments_started, "partition"),
             ("ended the reassignment of", &self.reassignments_ended, "partition"),
         ] {
-            names.phrase(noun).into_iter().for_each(|names| tracing::info!("{event} {names}"));
+            if let Some(phrase) = names.phrase(noun) {
+                event!(io, INFO, names.topics.clone(), [], "{event} {phrase}");
+            }
         }
         if let Some(names) = self.elected_uncleanly.phrase("partition") {
-            tracing::warn!("unclean leader election in {names}; records that only other replicas had are lost");
+            let topics = self.elected_uncleanly.topics.clone();
+            event!(
+                io,
+                WARN,
+                topics,
+                [],
+                "unclean leader election in {names}; records that only other replicas had are lost"
+            );
         }
     }
 }
 
-async fn log_brokers(before: &MetadataImage, after: &MetadataImage, yield_budget: &YieldBudget) {
+async fn log_brokers(io: &Io, before: &MetadataImage, after: &MetadataImage, yield_budget: &YieldBudget) {
     for id in before.brokers.keys().filter(|id| !after.brokers.contains_key(id)) {
-        tracing::info!("broker {id} was unregistered and has left the cluster");
+        event!(io, INFO, [], "broker {id} was unregistered and has left the cluster");
     }
     for (&id, new) in &after.brokers {
         let old = before.brokers.get(&id);
@@ -213,19 +254,19 @@ async fn log_brokers(before: &MetadataImage, after: &MetadataImage, yield_budget
         // Images can be skipped, so a broker may have been fenced and have registered again in one step.
         let fence = new.status.fence.filter(|_| !is_new_process).or(is_new_process.then_some(FenceReason::Restarted));
         if let Some(reason) = fence.filter(|_| !before.is_fenced(id)) {
-            log_fenced(id, reason, before, yield_budget).await;
+            log_fenced(io, id, reason, before, yield_budget).await;
         }
         if is_new_process {
-            log_registered(old.map(|old| &**old), new);
+            log_registered(io, old.map(|old| &**old), new);
         }
         if !after.is_fenced(id) && (is_new_process || before.is_fenced(id)) {
-            tracing::info!("broker {id} is unfenced and can lead partitions");
+            event!(io, INFO, [], "broker {id} is unfenced and can lead partitions");
         }
     }
 }
 
 /// Logs that broker `id` was fenced, with the number of partitions that it led and stored in `before`.
-async fn log_fenced(id: i32, reason: FenceReason, before: &MetadataImage, yield_budget: &YieldBudget) {
+async fn log_fenced(io: &Io, id: i32, reason: FenceReason, before: &MetadataImage, yield_budget: &YieldBudget) {
     let (mut leaders, mut replicas) = (0, 0);
     for topic in before.topics.values() {
         yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
@@ -234,7 +275,7 @@ async fn log_fenced(id: i32, reason: FenceReason, before: &MetadataImage, yield_
     }
     let cause = match reason {
         FenceReason::Stopping => {
-            return tracing::info!(leaders, replicas, "broker {id} is fenced: it is shutting down");
+            return event!(io, INFO, [leaders, replicas,], "broker {id} is fenced: it is shutting down");
         }
         FenceReason::Unresponsive => {
             "it sent no heartbeat within broker.session.timeout.ms; check its host and network"
@@ -242,25 +283,26 @@ async fn log_fenced(id: i32, reason: FenceReason, before: &MetadataImage, yield_
         FenceReason::ConnectionRefused => "its port refuses connections, so its process has exited",
         FenceReason::Starting | FenceReason::Restarted => "its process has restarted",
     };
-    tracing::warn!(leaders, replicas, "broker {id} is fenced: {cause}");
+    event!(io, WARN, [leaders, replicas,], "broker {id} is fenced: {cause}");
 }
 
-fn log_registered(old: Option<&Broker>, new: &Broker) {
+fn log_registered(io: &Io, old: Option<&Broker>, new: &Broker) {
     let (id, address) = (new.id, new.cluster_address().unwrap_or_default());
     match old {
-        None => tracing::info!(address, shards = new.shards, "broker {id} joined the cluster"),
+        None => event!(io, INFO, [address, shards = new.shards,], "broker {id} joined the cluster"),
         Some(old) if old.directories.iter().all(|directory| new.directories.contains(directory)) => {
-            tracing::info!(address, shards = new.shards, "broker {id} registered again after a restart");
+            event!(io, INFO, [address, shards = new.shards,], "broker {id} registered again after a restart");
         }
-        Some(_) => tracing::warn!(
-            address,
-            shards = new.shards,
+        Some(_) => event!(
+            io,
+            WARN,
+            [address, shards = new.shards,],
             "broker {id} registered again with a different disk; it copies all of its replicas from their leaders"
         ),
     }
 }
 
-fn log_voters(before: &MetadataImage, after: &MetadataImage) {
+fn log_voters(io: &Io, before: &MetadataImage, after: &MetadataImage) {
     let directory = |image: &MetadataImage, id| image.voters.get(id).map(|voter| voter.directory_id);
     let voters = after.voters.keys();
     for id in before.voters.keys().chain(voters.clone().filter(|id| !before.voters.contains_key(id))) {
@@ -270,24 +312,31 @@ fn log_voters(before: &MetadataImage, after: &MetadataImage) {
             (_, None) => "is no longer a voter of",
             _ => "votes with a new disk in",
         };
-        tracing::info!(?voters, "node {id} {event} the controller quorum");
+        event!(io, INFO, [?voters,], "node {id} {event} the controller quorum");
     }
 }
 
-fn log_operations(before: &MetadataImage, after: &MetadataImage) {
+fn log_operations(io: &Io, before: &MetadataImage, after: &MetadataImage) {
     for Operation { id, definition, progress } in after.operations.all.values() {
         let (old, goal) = (before.operations.all.get(id).map(|old| &old.progress), &definition.goal);
+        let topics = || match goal {
+            Goal::SetReplicas { topics, .. } if topics.len() == 1 => topics.clone(),
+            _ => Vec::new(),
+        };
         let Progress { state, throttle, done, queued, outcome, .. } = progress;
         match (old, &definition.cause) {
-            (None, None) => tracing::info!(id, moves = queued.moves, bytes = queued.bytes, "started the {goal}"),
-            (None, Some(cause)) => tracing::info!(
-                id,
-                moves = queued.moves,
-                bytes = queued.bytes,
+            (None, None) => {
+                event!(io, INFO, topics(), [id, moves = queued.moves, bytes = queued.bytes,], "started the {goal}")
+            }
+            (None, Some(cause)) => event!(
+                io,
+                INFO,
+                topics(),
+                [id, moves = queued.moves, bytes = queued.bytes,],
                 "the automatic balancer started a {goal}: {cause}"
             ),
             (Some(old), _) if old.throttle != *throttle => {
-                tracing::info!(id, throttle, "changed the throttle of the {goal}")
+                event!(io, INFO, topics(), [id, throttle,], "changed the throttle of the {goal}")
             }
             (Some(_), _) => {}
         }
@@ -296,22 +345,24 @@ fn log_operations(before: &MetadataImage, after: &MetadataImage) {
         match state {
             _ if old.is_some_and(|old| old.state == *state) => {}
             OperationState::Running => {}
-            OperationState::Done => tracing::info!(id, moves, bytes, "finished the {goal}{outcome}"),
-            OperationState::Cancelled => tracing::info!(id, moves, bytes, "cancelled the {goal}{outcome}"),
-            OperationState::Failed => tracing::warn!(id, moves, bytes, "the {goal} failed{outcome}"),
+            OperationState::Done => event!(io, INFO, topics(), [id, moves, bytes,], "finished the {goal}{outcome}"),
+            OperationState::Cancelled => {
+                event!(io, INFO, topics(), [id, moves, bytes,], "cancelled the {goal}{outcome}")
+            }
+            OperationState::Failed => event!(io, WARN, topics(), [id, moves, bytes,], "the {goal} failed{outcome}"),
         }
     }
     for id in before.operations.modes.keys().filter(|id| !after.operations.modes.contains_key(id)) {
         if before.operations.is_decommissioned(*id) || after.brokers.contains_key(id) {
-            tracing::info!("node {id} was undrained and can lead partitions and receive replicas");
+            event!(io, INFO, [], "node {id} was undrained and can lead partitions and receive replicas");
         }
     }
 }
 
-fn log_features(before: &MetadataImage, after: &MetadataImage) {
+fn log_features(io: &Io, before: &MetadataImage, after: &MetadataImage) {
     for (name, level) in after.features.iter().filter(|(name, level)| before.features.get(*name) != Some(level)) {
         let old =
             if name == CORELOG_VERSION { features::version(before).level() } else { features::level(before, name) };
-        tracing::info!("the feature {name} changed from level {old} to level {level}");
+        event!(io, INFO, [], "the feature {name} changed from level {old} to level {level}");
     }
 }

@@ -40,7 +40,7 @@ impl Core {
             if let Some((image, delta)) = image {
                 let before = self.image();
                 self.publish((image.clone(), delta.clone())).await;
-                EventLog::default().record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
+                EventLog::new(self.io()).record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
             }
             assert_eq!(requesters.len(), replies.len(), "the controller must return one reply per request");
             for ((from, token), reply) in requesters.into_iter().zip(replies) {

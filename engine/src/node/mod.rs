@@ -35,7 +35,7 @@ mod strays;
 mod vote;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
-pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};
+pub use self::core::{Accepted, Core, LongPoll, Message, Origin, WeakCore};
 pub use self::journal_dir::JournalLocation;
 pub use crate::quorum::cluster_id::ChosenClusterId;
 pub use crate::shard::storage::journal_bypass::BypassPolicy;
@@ -272,6 +272,7 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         exchange: Exchange::new(io.core(), config.shards + 1),
         config: config.clone(),
         published: Rc::default(),
+        link_identity: Default::default(),
         shard: RefCell::new(None),
         next_token: Cell::new(0),
         replies: RefCell::default(),

@@ -180,6 +180,7 @@ impl Core {
             io.enable_zero_copy(min_bytes, &self.0.memory_budget);
         }
         *self.0.published.borrow_mut() = start.image.clone().into();
+        self.0.link_identity.set(start.sender);
         let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;

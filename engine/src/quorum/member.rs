@@ -30,7 +30,7 @@ use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
 use crate::io::{Instant, Io, Stream};
-use crate::link::connection::{Greeting, ShardPeer, TrafficClass};
+use crate::link::connection::{Greeting, Handover, TrafficClass};
 use crate::link::frame::Sender;
 use crate::link::peers::{Event, PeerMessage, Peers};
 use crate::link::trust::Trust;
@@ -109,9 +109,9 @@ pub enum MemberEvent {
     /// This node's metadata is out of date: it cannot write its metadata log, and the other voters have committed newer
     /// entries. The event repeats while that lasts.
     StaleMetadata,
-    /// Another broker has opened a connection to this node, for replication or inter-broker requests. The event hands
-    /// the socket over to a local CPU core that serves partitions.
-    Stream(ShardPeer, Stream),
+    /// Another broker has opened a connection to this node, for replication or requests. The event hands the socket
+    /// over to a local CPU core that serves partitions.
+    Stream(Handover, Stream),
 }
 
 type Listener = Box<dyn Fn(MemberEvent)>;
@@ -409,7 +409,7 @@ impl Member {
             Event::Message(_, Message::Hello(_) | Message::Welcome(..), bytes) => bytes,
             Event::Message(from, ..) if own.is_none_or(|own| own.cluster_id != from.cluster_id) => return,
             Event::Message(from, _, bytes) if is_of_other_epoch(from) => bytes,
-            Event::Stream(peer, stream) if is_of_other_epoch(peer.sender) => return stream.shutdown(),
+            Event::Stream(peer, stream) if is_of_other_epoch(peer.sender()) => return stream.shutdown(),
             Event::Message(from, Message::ControllerHeartbeat(heartbeat), _) => {
                 return self.on_controller_heartbeat(io, from.node_id, heartbeat);
             }

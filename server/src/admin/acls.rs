@@ -14,9 +14,9 @@ use super::routing::MAX_BATCH;
 /// The wire codes of one field of an ACL, as a list of names. The first name has the code 2.
 type Names = &'static [&'static str];
 
-const RESOURCE_TYPES: Names = &["topic", "group", "cluster", "transactional-id", "delegation-token", "user"];
-const PATTERNS: Names = &["match", "literal", "prefixed"];
-const PERMISSIONS: Names = &["deny", "allow"];
+pub(crate) const RESOURCE_TYPES: Names = &["topic", "group", "cluster", "transactional-id", "delegation-token", "user"];
+pub(crate) const PATTERNS: Names = &["match", "literal", "prefixed"];
+pub(crate) const PERMISSIONS: Names = &["deny", "allow"];
 pub(crate) const OPERATIONS: Names = &[
     "all",
     "read",
@@ -47,6 +47,7 @@ fn code_of(names: Names, name: &str) -> i8 {
 
 /// One rule of the authorizer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Acl {
     /// Such as `User:app`, or `User:*` for all users.
     pub principal: String,
@@ -56,7 +57,7 @@ pub(crate) struct Acl {
     pub name: String,
     /// `literal` or `prefixed`.
     pub pattern: &'static str,
-    /// One of [`OPERATIONS`].
+    /// Such as `read`, `describe-configs` or `all`.
     pub operation: &'static str,
     /// `allow` or `deny`.
     pub permission: &'static str,

@@ -14,10 +14,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use engine::metadata::brokers::address;
 use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
 use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -26,14 +25,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::clock::{Backoff, now};
-use super::connection::{Connection, Frame, Versions, api_versions_request, versions_in};
-use super::credentials::Credentials;
+use super::connection::{Connection, Connector, Frame, Tool, Versions, api_versions_request, versions_in};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
+use crate::http_memory::Charge;
 
 /// The time limit for connecting and logging in to a broker when the client can try another one, or do without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a change waits until the broker's own metadata has it.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an operation waits for other operations to release memory.
+const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// The memory for a Fetch response, as a multiple of its size: the frame, and a copy of its batches.
+const FETCH_FACTOR: usize = 2;
+/// A response up to this size needs no reservation. The outcome of a change therefore never depends on free memory.
+const SMALL_RESPONSE_BYTES: usize = 1 << 10;
 pub(super) const METADATA_VERSIONS: RangeInclusive<i16> = 7..=12;
 
 /// The broker that a request must go to.
@@ -64,11 +69,26 @@ enum Effect {
 }
 
 /// A client of one cluster. It connects on first use, and several threads can share it.
+#[derive(Clone)]
 pub(crate) struct AdminClient {
-    bootstrap: Vec<String>,
-    credentials: Credentials,
+    connections: Arc<ConnectionPool>,
     timeout: Duration,
-    pool: Mutex<Pool>,
+    /// The charge for everything that the client reads, and its size as a multiple of the responses. `None` for no limit.
+    memory: Option<(Arc<Charge>, usize)>,
+}
+
+/// The connections of one identity to one cluster. Several clients can share them.
+pub(crate) struct ConnectionPool {
+    bootstrap: Vec<String>,
+    connector: Box<dyn Connector>,
+    state: Mutex<Pool>,
+}
+
+impl ConnectionPool {
+    /// Creates an empty pool for the cluster of the brokers at `bootstrap`.
+    pub(crate) fn new(bootstrap: Vec<String>, connector: impl Connector + 'static) -> Arc<ConnectionPool> {
+        Arc::new(ConnectionPool { bootstrap, connector: Box::new(connector), state: Mutex::default() })
+    }
 }
 
 #[derive(Default)]
@@ -82,9 +102,70 @@ struct Pool {
 }
 
 impl AdminClient {
-    /// Creates a client for the cluster of the brokers at `bootstrap`. `timeout` limits each request with its retries.
-    pub(crate) fn new(bootstrap: Vec<String>, credentials: Credentials, timeout: Duration) -> AdminClient {
-        AdminClient { bootstrap, credentials, timeout, pool: Mutex::default() }
+    /// Creates a client. `timeout` limits each request with its retries.
+    pub(crate) fn new(connections: Arc<ConnectionPool>, timeout: Duration) -> AdminClient {
+        AdminClient { connections, timeout, memory: None }
+    }
+
+    /// Returns a client with the same connections and memory, and at most this timeout.
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> AdminClient {
+        AdminClient { timeout: timeout.min(self.timeout), ..self.clone() }
+    }
+
+    /// Makes the client add `factor` times the size of each response to `charge`, to cover the values that are derived
+    /// from the response. An operation that does not fit fails with [`ErrorKind::Overloaded`].
+    pub(crate) fn with_memory(self, charge: Arc<Charge>, factor: usize) -> AdminClient {
+        AdminClient { memory: Some((charge, factor)), ..self }
+    }
+
+    /// Reserves memory until the client's charge is dropped or [`AdminClient::release_to`] is called.
+    pub(crate) fn reserve(&self, bytes: usize) -> AdminResult<()> {
+        let Some((charge, _)) = self.memory.as_ref().filter(|(charge, _)| !charge.try_grow(bytes)) else {
+            return Ok(());
+        };
+        let (can_fit, mut backoff) =
+            (charge.bytes().saturating_add(bytes) <= charge.limit(), Backoff::new(MEMORY_WAIT));
+        while can_fit && backoff.wait() {
+            if charge.try_grow(bytes) {
+                return Ok(());
+            }
+        }
+        let (limit, remedy) = (charge.limit() >> 20, if can_fit { "Try again" } else { "Use the corelog command" });
+        let message = format!(
+            "The request does not fit into the {limit} MiB of memory that this node has for HTTP requests. {remedy}, or \
+             raise --memory"
+        );
+        Err(AdminError::new(ErrorKind::Overloaded, message))
+    }
+
+    /// Reserves the memory for `copies` copies of the name of `topic` in each of `partitions` partitions. A response has
+    /// the name only once, so its size does not cover them.
+    pub(super) fn reserve_names(&self, topic: &str, partitions: usize, copies: usize) -> AdminResult<()> {
+        self.reserve(topic.len() * partitions * copies)
+    }
+
+    /// Returns the bytes that the client has reserved.
+    pub(crate) fn reserved(&self) -> usize {
+        self.memory.as_ref().map_or(0, |(charge, _)| charge.bytes())
+    }
+
+    /// Releases all but `bytes` of the reserved memory, after the values that it covered were dropped.
+    pub(crate) fn release_to(&self, bytes: usize) {
+        self.memory.iter().for_each(|(charge, _)| charge.shrink_to(bytes));
+    }
+
+    fn reserve_response(&self, api: ApiKey, bytes: usize) -> AdminResult<()> {
+        match &self.memory {
+            Some((_, factor)) if bytes > SMALL_RESPONSE_BYTES => {
+                self.reserve(bytes.saturating_mul(if api == ApiKey::Fetch { FETCH_FACTOR } else { *factor }))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns true if the client works for a caller of the HTTP API.
+    pub(super) fn is_for_http(&self) -> bool {
+        self.connections.connector.tool() == Tool::Http
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -261,7 +342,7 @@ impl AdminClient {
         let response = match connection.negotiate(api, versions) {
             Ok(version) => {
                 *is_sent = true;
-                Ok(connection.send(api, version, body, deadline)?)
+                Ok(connection.send_within(api, version, body, deadline, &|bytes| self.reserve_response(api, bytes))?)
             }
             Err(unsupported) => Err(unsupported),
         };
@@ -269,7 +350,9 @@ impl AdminClient {
         if target == Target::Any && connection.is_established() {
             pool.preferred = Some(connection.address().to_owned());
         }
-        pool.idle.entry(connection.address().to_owned()).or_default().push(connection);
+        if self.connections.connector.keeps_idle() {
+            pool.idle.entry(connection.address().to_owned()).or_default().push(connection);
+        }
         response
     }
 
@@ -330,19 +413,19 @@ impl AdminClient {
         let frame = self.attempt(Target::Any, api, &request, &(1..=3), deadline, &mut false)?;
         let response: FindCoordinatorResponse<'_> = frame.decode()?;
         check_resource(api, key, response.error_code, None)?;
-        Ok(address(&response.host, response.port))
+        Ok(self.connections.connector.address_of(response.node_id, &response.host, response.port))
     }
 
     /// Records a broker's address from a response.
     pub(super) fn learn_address(&self, id: i32, host: &str, port: i32) {
-        self.pool().addresses.insert(id, address(host, port));
+        self.pool().addresses.insert(id, self.connections.connector.address_of(id, host, port));
     }
 
     /// Tries the broker that responded last, then the bootstrap addresses, then all other known brokers.
     fn connect_to_any(&self, deadline: Instant) -> AdminResult<Connection> {
         let mut candidates: Vec<String> = Vec::new();
         let pool = self.pool();
-        for address in pool.preferred.iter().chain(&self.bootstrap).chain(pool.addresses.values()) {
+        for address in pool.preferred.iter().chain(&self.connections.bootstrap).chain(pool.addresses.values()) {
             if !candidates.contains(address) {
                 candidates.push(address.clone());
             }
@@ -361,7 +444,8 @@ impl AdminClient {
             }
         }
         let error = AdminError::new(ErrorKind::Unreachable, failures.join(" "));
-        Err(error.and("Check that the cluster is running, and that --bootstrap-server (-b) has its address"))
+        let remedy = "Check that the cluster is running, and that --bootstrap-server (-b) has its address";
+        Err(self.connections.connector.tool().with_flag_remedy(error, remedy))
     }
 
     fn connect(&self, address: &str, deadline: Instant) -> AdminResult<Connection> {
@@ -370,11 +454,11 @@ impl AdminClient {
             .idle
             .get_mut(address)
             .and_then(|idle| std::iter::from_fn(|| idle.pop()).find(Connection::is_reusable));
-        idle.map_or_else(|| Connection::open(address, &self.credentials, deadline), Ok)
+        idle.map_or_else(|| self.connections.connector.connect(address, deadline), Ok)
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().expect("the pool's lock is not poisoned")
+        self.connections.state.lock().expect("the pool's lock is not poisoned")
     }
 }
 
@@ -386,5 +470,5 @@ fn is_postponed(error: &AdminError) -> bool {
 /// Returns true if a change that failed with `error` may still have been made. A controller, coordinator or leader that
 /// reports the loss of its role may have appended the change before.
 pub(super) fn leaves_outcome_unknown(error: &AdminError) -> bool {
-    (error.is_transient() || error.kind == ErrorKind::Timeout) && !is_postponed(error)
+    (error.is_transient() || matches!(error.kind, ErrorKind::Timeout | ErrorKind::Overloaded)) && !is_postponed(error)
 }

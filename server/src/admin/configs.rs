@@ -42,6 +42,7 @@ impl ConfigResource<'_> {
 
 /// The level at which a config's value is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ConfigSource {
     Topic,
@@ -80,6 +81,7 @@ impl ConfigSource {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ConfigEntry {
     /// `None` if the config has no value or is sensitive.
     pub value: Option<String>,

@@ -7,13 +7,14 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ApiKey, Decoder, Encoder, Message, RequestHeader, ResponseHeader, Uuid, next_frame};
 use engine::version::Version;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConnection, Stream};
 use serde::Serialize;
 
@@ -29,7 +30,123 @@ use crate::security::tls::describe_io_error;
 /// The time limit of the TCP handshake with each address of a host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
-const CLIENT_ID: &str = "corelog";
+/// The largest response whose buffer is allocated before it has arrived.
+const MAX_PREALLOCATED_BYTES: usize = 64 << 20;
+
+/// Opens the connections of an admin client.
+pub(crate) trait Connector: Send + Sync {
+    /// Returns the address under which [`Connector::connect`] reaches broker `id`, which advertises `host` and `port`.
+    fn address_of(&self, id: i32, host: &str, port: i32) -> String;
+
+    fn connect(&self, address: &str, deadline: Instant) -> AdminResult<Connection>;
+
+    /// Returns false if an idle connection should be closed rather than kept for the next request.
+    fn keeps_idle(&self) -> bool;
+
+    fn tool(&self) -> Tool;
+}
+
+/// The tool that uses an admin client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tool {
+    CommandLine,
+    Http,
+}
+
+impl Tool {
+    fn client_id(self) -> &'static str {
+        match self {
+            Tool::CommandLine => "corelog",
+            Tool::Http => "corelog-http",
+        }
+    }
+
+    /// Appends a remedy that names a flag, if the tool has flags.
+    pub(super) fn with_flag_remedy(self, error: AdminError, remedy: &str) -> AdminError {
+        if self == Tool::CommandLine { error.and(remedy) } else { error }
+    }
+}
+
+/// Connects to the advertised addresses of the brokers, and logs in.
+impl Connector for Credentials {
+    fn address_of(&self, _: i32, host: &str, port: i32) -> String {
+        address(host, port)
+    }
+
+    fn connect(&self, address: &str, deadline: Instant) -> AdminResult<Connection> {
+        let failed = |error| cannot_connect(address, &error);
+        let tls = self.tls.as_ref().map(|config| {
+            let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
+            ClientConnection::new(config.clone(), name).map_err(io::Error::other)
+        });
+        let transport =
+            Transport::new(connect(address, deadline).map_err(failed)?, tls.transpose().map_err(failed)?, deadline);
+        let mut connection = Connection::open(address, transport, Tool::CommandLine, None)?;
+        self.sasl.iter().try_for_each(|password| connection.log_in(password, deadline))?;
+        Ok(connection)
+    }
+
+    fn keeps_idle(&self) -> bool {
+        true
+    }
+
+    fn tool(&self) -> Tool {
+        Tool::CommandLine
+    }
+}
+
+pub(crate) fn cannot_connect(address: &str, error: &io::Error) -> AdminError {
+    let reason = if error.kind() == io::ErrorKind::WouldBlock {
+        "it did not respond in time".to_owned()
+    } else {
+        error.to_string()
+    };
+    AdminError::new(ErrorKind::Unreachable, format!("Cannot connect to the broker at {address}: {reason}"))
+}
+
+/// A socket with a deadline, and optionally TLS.
+pub(crate) struct Transport {
+    socket: Socket,
+    tls: Option<ClientConnection>,
+}
+
+impl Transport {
+    pub(crate) fn new(stream: TcpStream, tls: Option<ClientConnection>, deadline: Instant) -> Transport {
+        Transport { socket: Socket { stream, deadline }, tls }
+    }
+
+    /// Completes the TLS handshake and returns the peer's certificate, or `None` without TLS.
+    pub(crate) fn handshake(&mut self) -> io::Result<Option<CertificateDer<'static>>> {
+        let Some(tls) = &mut self.tls else { return Ok(None) };
+        while tls.is_handshaking() {
+            tls.complete_io(&mut self.socket)?;
+        }
+        let certificate = tls.peer_certificates().and_then(<[_]>::first).cloned();
+        certificate.map(Some).ok_or_else(|| io::Error::other("the peer has no certificate"))
+    }
+}
+
+impl Read for Transport {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.tls {
+            Some(tls) => Stream::new(tls, &mut self.socket).read(buffer),
+            None => self.socket.read(buffer),
+        }
+    }
+}
+
+impl Write for Transport {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        match &mut self.tls {
+            Some(tls) => Stream::new(tls, &mut self.socket).write(buffer),
+            None => self.socket.write(buffer),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.tls.as_mut().map_or(Ok(()), |tls| Stream::new(tls, &mut self.socket).flush())
+    }
+}
 
 /// The levels of the feature `corelog.version`, as reported by one node.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -41,10 +158,12 @@ pub(crate) struct Versions {
 }
 
 /// An authenticated connection with at most one request in flight.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     address: String,
-    socket: Socket,
-    tls: Option<ClientConnection>,
+    transport: Transport,
+    tool: Tool,
+    /// A value that the connector wants to be dropped with the connection.
+    _guard: Option<Box<dyn Send>>,
     /// The versions that the broker supports, by API key.
     apis: BTreeMap<i16, RangeInclusive<i16>>,
     /// The highest level of `corelog.version` that the broker supports. `None` for Apache Kafka.
@@ -118,20 +237,20 @@ pub(super) fn versions_in(response: &ApiVersionsResponse<'_>) -> Option<Versions
 }
 
 impl Connection {
-    /// Connects and logs in. The kernel accepts connections for a hung broker, so only the ApiVersions response shows
-    /// that the broker is usable.
-    pub(super) fn open(address: &str, credentials: &Credentials, deadline: Instant) -> AdminResult<Connection> {
-        let failed = |error: io::Error| {
-            AdminError::new(ErrorKind::Unreachable, format!("Cannot connect to the broker at {address}: {error}"))
-        };
-        let tls = credentials.tls.as_ref().map(|config| {
-            let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
-            ClientConnection::new(config.clone(), name).map_err(io::Error::other)
-        });
+    /// Learns the versions that the broker supports. The kernel accepts connections for a hung broker, so only this
+    /// response shows that the broker is usable.
+    pub(crate) fn open(
+        address: &str,
+        transport: Transport,
+        tool: Tool,
+        guard: Option<Box<dyn Send>>,
+    ) -> AdminResult<Connection> {
+        let deadline = transport.socket.deadline;
         let mut connection = Connection {
             address: address.to_owned(),
-            socket: Socket { stream: connect(address, deadline).map_err(failed)?, deadline },
-            tls: tls.transpose().map_err(failed)?,
+            transport,
+            tool,
+            _guard: guard,
             apis: BTreeMap::new(),
             max_level: None,
             is_established: false,
@@ -143,7 +262,6 @@ impl Connection {
         check_error(response.error_code, None)?;
         connection.apis = response.api_keys.iter().map(|it| (it.api_key, it.min_version..=it.max_version)).collect();
         connection.max_level = versions_in(&response).map(|versions| versions.max);
-        credentials.sasl.iter().try_for_each(|password| connection.log_in(password, deadline))?;
         Ok(connection)
     }
 
@@ -184,7 +302,7 @@ impl Connection {
 
     /// Returns false if the broker has closed this idle connection, or is about to.
     pub(super) fn is_reusable(&self) -> bool {
-        let stream = &self.socket.stream;
+        let stream = &self.transport.socket.stream;
         let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
         peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             && stream.set_nonblocking(false).is_ok()
@@ -200,11 +318,17 @@ impl Connection {
             Err(AdminError::new(ErrorKind::Unsupported, format!("The broker at {} {reason}", self.address)))
         };
         if !api.is_kafka() {
+            let needed = match api {
+                ApiKey::CorelogRemoteStorage => Version::OLDEST,
+                ApiKey::CorelogSummary => Version::V6,
+                _ => Version::V5,
+            };
             return match self.max_level {
                 None => unsupported("is not a Corelog broker, and this operation needs Corelog"),
-                Some(level) if level < Version::V5.level() && api != ApiKey::CorelogRemoteStorage => {
-                    unsupported("runs an older release of Corelog that does not have this operation; upgrade it")
-                }
+                Some(level) if level < needed.level() => unsupported(
+                    "runs an older release of Corelog that does not have this operation; upgrade it, or \
+                         raise its corelog.version.max",
+                ),
                 Some(_) => Ok(*wanted.end()),
             };
         }
@@ -217,27 +341,36 @@ impl Connection {
         }
     }
 
-    /// Sends a request and waits for its response. After an error, the connection must not be used again.
-    pub(super) fn send<'a>(
+    fn send<'a>(
         &mut self,
         api: ApiKey,
         version: i16,
         body: &impl Message<'a>,
         deadline: Instant,
     ) -> AdminResult<Frame> {
+        self.send_within(api, version, body, deadline, &|_| Ok(()))
+    }
+
+    /// Sends a request and waits for its response. `reserve` gets the size of the response before it is read. After an
+    /// error, the connection must not be used again.
+    pub(super) fn send_within<'a>(
+        &mut self,
+        api: ApiKey,
+        version: i16,
+        body: &impl Message<'a>,
+        deadline: Instant,
+        reserve: &dyn Fn(usize) -> AdminResult<()>,
+    ) -> AdminResult<Frame> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let (correlation_id, client_id) = (self.correlation_id, Some(CLIENT_ID.into()));
+        let (correlation_id, client_id) = (self.correlation_id, Some(self.tool.client_id().into()));
         let mut encoder = Encoder::frame();
         RequestHeader { api_key: api, api_version: version, correlation_id, client_id }.encode(&mut encoder);
         body.encode(&mut encoder, version);
         let encoded = encoder.finish();
         let request =
             encoded.map_err(|error| AdminError::invalid(format!("The request is invalid: {error}")))?.concat();
-        self.socket.deadline = deadline;
-        let response = match &mut self.tls {
-            Some(tls) => exchange(&mut Stream::new(tls, &mut self.socket), &request),
-            None => exchange(&mut self.socket, &request),
-        };
+        self.transport.socket.deadline = deadline;
+        let response = exchange(&mut self.transport, &request, reserve);
         let bytes = response.and_then(|bytes| match bytes.starts_with(&correlation_id.to_be_bytes()) {
             true => Ok(bytes),
             false => Err(io::Error::other("the correlation id is wrong")),
@@ -249,9 +382,13 @@ impl Connection {
     }
 
     fn describe(&self, error: &io::Error) -> AdminError {
+        if let Some(rejected) = error.get_ref().and_then(|cause| cause.downcast_ref::<AdminError>()) {
+            return rejected.clone();
+        }
         let (address, is_tls) = (&self.address, error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()));
         if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) {
-            let remedy = "check that it and a majority of the controllers are running, or raise --timeout";
+            let flag = if self.tool == Tool::CommandLine { ", or raise --timeout" } else { "" };
+            let remedy = format!("check that it and a majority of the controllers are running{flag}");
             return AdminError::new(
                 ErrorKind::Timeout,
                 format!("The broker at {address} did not respond in time; {remedy}"),
@@ -263,7 +400,11 @@ impl Connection {
         };
         let kind = if is_tls { ErrorKind::Unauthenticated } else { ErrorKind::Unreachable };
         let error = AdminError::new(kind, format!("No valid Kafka response from the broker at {address}: {reason}"));
-        if self.is_established { error } else { error.and("If the listener uses TLS or SASL, check --command-config") }
+        if self.is_established {
+            error
+        } else {
+            self.tool.with_flag_remedy(error, "If the listener uses TLS or SASL, check --command-config")
+        }
     }
 
     /// Returns true if the broker has served a request other than ApiVersions on this connection.
@@ -273,14 +414,15 @@ impl Connection {
 }
 
 /// Returns bytes from the system's secure random number generator.
-pub(super) fn random_bytes<const N: usize>() -> AdminResult<[u8; N]> {
+pub(crate) fn random_bytes<const N: usize>() -> AdminResult<[u8; N]> {
     let mut bytes = [0; N];
     aws_lc_rs::rand::fill(&mut bytes)
         .map_err(|_| AdminError::new(ErrorKind::Other, "The system random number generator failed"))?;
     Ok(bytes)
 }
 
-fn connect(address: &str, deadline: Instant) -> io::Result<TcpStream> {
+/// Opens a TCP connection to `HOST:PORT`.
+pub(crate) fn connect(address: &str, deadline: Instant) -> io::Result<TcpStream> {
     let mut result = Err(io::Error::other("the host name resolves to no address"));
     for address in address.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, time_left(deadline)?.min(CONNECT_TIMEOUT)));
@@ -290,11 +432,17 @@ fn connect(address: &str, deadline: Instant) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> io::Result<Bytes> {
+fn exchange(stream: &mut Transport, request: &[u8], reserve: &dyn Fn(usize) -> AdminResult<()>) -> io::Result<Bytes> {
     stream.write_all(request)?;
     stream.flush()?;
-    let (mut arrived, mut buffer) = (BytesMut::new(), vec![0; 64 << 10]);
+    let (mut arrived, mut buffer, mut is_reserved) = (BytesMut::new(), vec![0; 64 << 10], false);
     loop {
+        if let Some(length) = arrived.first_chunk().filter(|_| !is_reserved).map(|it| u32::from_be_bytes(*it) as usize)
+        {
+            reserve(length).map_err(io::Error::other)?;
+            arrived.reserve((length + size_of::<u32>()).min(MAX_PREALLOCATED_BYTES).saturating_sub(arrived.len()));
+            is_reserved = true;
+        }
         if let Some(frame) = next_frame(&mut arrived, MAX_RESPONSE_BYTES).map_err(io::Error::other)? {
             return Ok(frame);
         }

@@ -7,6 +7,7 @@ pub(crate) type AdminResult<T> = Result<T, AdminError>;
 
 /// The class of a failure. Each class corresponds to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ErrorKind {
     /// No connection could be made, or it broke before the response.
@@ -26,16 +27,20 @@ pub(crate) enum ErrorKind {
     Invalid,
     /// The broker is too old, is not Corelog, or has the feature disabled.
     Unsupported,
+    /// The operation needs more memory than the client may use now.
+    Overloaded,
     Other,
 }
 
 /// A failed operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[error("{message}")]
 pub(crate) struct AdminError {
     pub kind: ErrorKind,
     /// The broker's error code, if the error comes from a response. Serialized as Kafka's name for it.
     #[serde(serialize_with = "code_name")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub code: Option<ErrorCode>,
     /// Whole sentences for the operator, with the remedy if one is known. Parts of it come from the cluster.
     pub message: String,

@@ -25,6 +25,7 @@ const MAX_GROUPS: usize = 500;
 
 /// The protocol of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum GroupKind {
     Classic,
@@ -42,17 +43,22 @@ pub(crate) struct GroupList {
     pub warnings: Vec<String>,
 }
 
-/// The fields of a [`GroupDescription`] that a list shows.
+/// A group without its members and partitions.
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupSummary {
     pub name: String,
     pub kind: GroupKind,
+    /// Kafka's name of the state, such as `Stable`.
     pub state: String,
     pub members: usize,
     pub topics: Vec<String>,
+    /// The sum of the partitions' known lags, in offsets.
     pub lag: Option<i64>,
+    /// The age of the oldest unconsumed record.
     pub age_ms: Option<u64>,
     pub is_age_estimate: bool,
+    /// Why the lag of some partitions is unknown.
     pub error: Option<String>,
 }
 
@@ -80,6 +86,7 @@ pub(crate) struct GroupDescription {
 }
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupMember {
     pub id: String,
     pub instance_id: Option<String>,
@@ -91,6 +98,7 @@ pub(crate) struct GroupMember {
 
 /// A group's position in one partition. Only Corelog reports `start`, `stable_end`, `age_ms` and `retention_ratio`.
 #[derive(Debug, Clone, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupPartition {
     pub topic: String,
     pub partition: i32,
@@ -145,7 +153,7 @@ impl GroupDescription {
         self.partitions = positions.into_iter().map(named).collect();
     }
 
-    fn into_summary(self) -> GroupSummary {
+    pub(crate) fn into_summary(self) -> GroupSummary {
         let mut topics: Vec<String> = self.partitions.iter().map(|it| it.topic.clone()).collect();
         topics.dedup();
         let is_age_estimate = self.is_age_estimate();
@@ -162,9 +170,14 @@ impl AdminClient {
 
     /// Lists all groups that the client may describe.
     pub(crate) fn list_groups(&self) -> AdminResult<GroupList> {
-        let (names, mut warnings) = self.find_group_names()?;
+        let (names, warnings) = self.find_group_names()?;
+        self.summarize_groups(&names, warnings)
+    }
+
+    /// Lists the named groups. The list's warnings begin with `warnings`.
+    pub(crate) fn summarize_groups(&self, names: &[String], mut warnings: Vec<String>) -> AdminResult<GroupList> {
         let (mut groups, mut failures) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
-        for (name, result) in self.group_positions(&names)? {
+        for (name, result) in self.group_positions(names)? {
             match result {
                 Ok(group) => groups.push(group),
                 Err(error) if error.kind == ErrorKind::NotFound => {}
@@ -198,8 +211,11 @@ impl AdminClient {
     /// Describes a group without its lag.
     pub(crate) fn existing_group(&self, name: &str) -> AdminResult<GroupDescription> {
         self.find_group(name)?.ok_or_else(|| {
-            let names = self.group_names().unwrap_or_default();
             let error = AdminError::new(ErrorKind::NotFound, format!("Group {name} does not exist"));
+            if self.is_for_http() {
+                return error;
+            }
+            let names = self.group_names().unwrap_or_default();
             match did_you_mean(name, names.iter().map(String::as_str)).trim_start() {
                 "" => error.and("Run `corelog group list` to see the groups"),
                 suggestion => error.and(suggestion),
@@ -219,7 +235,7 @@ impl AdminClient {
     }
 
     /// Returns the group ids, and a warning for each broker that did not list its groups.
-    fn find_group_names(&self) -> AdminResult<(Vec<String>, Vec<String>)> {
+    pub(crate) fn find_group_names(&self) -> AdminResult<(Vec<String>, Vec<String>)> {
         let listed = in_parallel(self.cluster()?.live_brokers(), |broker| {
             self.read(Target::Broker(*broker), &ListGroupsRequest::default(), 0..=5, |response| {
                 check_error(response.error_code, None)?;
@@ -246,6 +262,9 @@ impl AdminClient {
             for names in names.chunks(MAX_GROUPS) {
                 let mut groups = self.group_members(broker, names)?;
                 self.add_offsets(broker, &mut groups)?;
+                if self.is_for_http() {
+                    self.deny_hidden_assignments(&mut groups)?;
+                }
                 all.append(&mut groups);
             }
             Ok(all)

@@ -14,6 +14,7 @@ use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resour
 
 /// A partition of a topic. It is displayed as `topic-index`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TopicPartition {
     pub topic: String,
     pub partition: i32,
@@ -82,6 +83,7 @@ pub(crate) fn as_text<S: Serializer>(value: &impl fmt::Display, serializer: S) -
 }
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PartitionInfo {
     pub partition: i32,
     pub leader: Option<i32>,
@@ -170,7 +172,8 @@ impl AdminClient {
     pub(crate) fn topic(&self, name: &str) -> AdminResult<TopicInfo> {
         let missing = || AdminError::from_code(ErrorCode::UnknownTopicOrPartition, None);
         self.find_topics(&[name])?.remove(name).unwrap_or_else(|| Err(missing())).map_err(|error| {
-            if error.kind != ErrorKind::NotFound {
+            // A page that keeps asking for a deleted topic must not make the broker list all topics each time.
+            if error.kind != ErrorKind::NotFound || self.is_for_http() {
                 return error;
             }
             let topics = self.topics().unwrap_or_default();
@@ -200,6 +203,10 @@ impl AdminClient {
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
         self.read(Target::Any, &request, METADATA_VERSIONS, |response| {
             response.brokers.iter().for_each(|it| self.learn_address(it.node_id, &it.host, it.port));
+            // Callers keep the partitions as the keys of a few maps.
+            for topic in &response.topics {
+                self.reserve_names(topic.name.as_deref().unwrap_or_default(), topic.partitions.len(), 3)?;
+            }
             Ok(response.topics.into_iter().map(TopicInfo::from_response).collect())
         })
     }

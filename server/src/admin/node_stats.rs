@@ -33,6 +33,7 @@ pub(crate) struct ClientList {
 }
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NodeClient {
     pub node_id: i32,
     #[serde(flatten)]

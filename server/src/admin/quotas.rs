@@ -17,6 +17,7 @@ use super::routing::omitted;
 pub(crate) type QuotaEntity = BTreeMap<String, Option<String>>;
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Quota {
     pub entity: QuotaEntity,
     /// The limits by Kafka's keys, such as `producer_byte_rate`. Each applies per broker.

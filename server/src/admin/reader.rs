@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use engine::protocol::{ApiKey, ErrorCode};
 use engine::record::control::parse_marker;
-use engine::record::{BatchError, BatchView, Scratch, TimestampType, batches};
+use engine::record::{BatchError, BatchView, CompressionError, Scratch, TimestampType, batches};
 
 use super::client::{AdminClient, Target};
 use super::clock::{now, sleep};
@@ -22,6 +22,12 @@ const IDLE_WAIT_MS: i32 = 250;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The limit for one decompressed batch.
 const MAX_BATCH_BYTES: usize = 256 << 20;
+/// The first limit for decompression. It doubles while a batch does not fit, so that memory is reserved as needed.
+const MIN_PLAIN_BYTES: usize = 128 << 10;
+/// The memory for decompression, as a multiple of its limit: a growing buffer, and the window of the codec.
+const DECOMPRESSION_FACTOR: usize = 3;
+/// The smallest part of a fetch that each partition may fill.
+const MIN_PARTITION_BYTES: i32 = 128 << 10;
 
 #[derive(Debug)]
 pub(crate) struct ReadOptions {
@@ -42,6 +48,8 @@ pub(crate) struct Polled {
     pub records: Vec<Record>,
     /// The offsets that were deleted before they could be read.
     pub deleted: Vec<(TopicPartition, Range<i64>)>,
+    /// The size of the fetched batches.
+    pub fetched_bytes: usize,
 }
 
 /// Reads partitions from their leaders, and follows leader changes.
@@ -52,6 +60,8 @@ pub(crate) struct RecordReader<'a> {
     /// The offsets that remain to be read. A finished partition is removed.
     remaining: BTreeMap<TopicPartition, Range<i64>>,
     withheld: Vec<(TopicPartition, Range<i64>)>,
+    /// The offset up to which each partition could be read at its last fetch.
+    readable_ends: BTreeMap<TopicPartition, i64>,
     /// The time of the first failure of each partition that has not been read successfully since.
     failing_since: BTreeMap<TopicPartition, Instant>,
     polls: usize,
@@ -59,24 +69,35 @@ pub(crate) struct RecordReader<'a> {
 }
 
 /// One partition's part of a fetch response.
+#[derive(Default)]
 struct Fetched {
     batches: Vec<u8>,
     /// The first offset and the producer id of each aborted transaction that overlaps the batches.
     aborted: BTreeSet<(i64, i64)>,
+    readable_end: i64,
 }
 
 impl Fetched {
-    fn new(data: &PartitionData<'_>) -> Fetched {
+    fn new(data: &PartitionData<'_>, is_read_committed: bool) -> Fetched {
         let slices: Vec<&[u8]> = data.records.iter().flat_map(|records| records.slices()).collect();
         let aborted = data.aborted_transactions.iter().flatten().map(|it| (it.first_offset, it.producer_id));
-        Fetched { batches: slices.concat(), aborted: aborted.collect() }
+        let readable_end = if is_read_committed { data.last_stable_offset } else { data.high_watermark };
+        Fetched { batches: slices.concat(), aborted: aborted.collect(), readable_end }
     }
 }
 
 impl<'a> RecordReader<'a> {
     /// Resolves the start and end positions. Fails if a partition has no leader, rather than omit its records.
     pub(crate) fn new(admin: &'a AdminClient, topic: &str, options: ReadOptions) -> AdminResult<RecordReader<'a>> {
-        let topic = admin.topic(topic)?;
+        RecordReader::of_topic(admin, admin.topic(topic)?, options)
+    }
+
+    /// Like [`RecordReader::new`], for a topic that has been described.
+    pub(crate) fn of_topic(
+        admin: &'a AdminClient,
+        topic: TopicInfo,
+        options: ReadOptions,
+    ) -> AdminResult<RecordReader<'a>> {
         let mut logs = admin.log_ranges(&topic, &options.partitions)?;
         let wanted_ends = options.until.map(|until| admin.resolve(&logs, until)).transpose()?;
         if options.is_read_committed {
@@ -85,17 +106,80 @@ impl<'a> RecordReader<'a> {
                 log.end = stable_ends[key].clamp(log.start, log.end);
             }
         }
-        let (mut remaining, mut withheld) = (BTreeMap::new(), Vec::new());
+        let (mut remaining, mut withheld) = (Vec::new(), Vec::new());
         for (key, start) in admin.resolve(&logs, options.from)? {
             let (readable_end, wanted_end) = (logs[&key].end, wanted_ends.as_ref().map(|ends| ends[&key]));
             if let Some(wanted_end) = wanted_end.filter(|end| *end > readable_end) {
                 withheld.push((key.clone(), readable_end..wanted_end));
             }
-            remaining.insert(key, start..wanted_end.map_or(i64::MAX, |end| end.min(readable_end)));
+            remaining.push((key.partition, start..wanted_end.map_or(i64::MAX, |end| end.min(readable_end))));
         }
-        remaining.retain(|_, range| !range.is_empty());
-        let failing_since = BTreeMap::new();
-        Ok(RecordReader { admin, topic, options, remaining, withheld, failing_since, polls: 0, is_idle: false })
+        Ok(RecordReader { withheld, ..RecordReader::resume(admin, topic, options, remaining.into_iter())? })
+    }
+
+    /// Creates a reader of the given offsets of each partition. The partitions and positions in `options` are ignored.
+    pub(crate) fn resume(
+        admin: &'a AdminClient,
+        topic: TopicInfo,
+        options: ReadOptions,
+        ranges: impl Iterator<Item = (i32, Range<i64>)>,
+    ) -> AdminResult<RecordReader<'a>> {
+        let mut remaining = BTreeMap::new();
+        for (index, range) in ranges.filter(|(_, range)| !range.is_empty()) {
+            remaining.insert(TopicPartition::new(&topic.name, topic.partition(index)?.partition), range);
+        }
+        let (withheld, readable_ends, failing_since) = Default::default();
+        Ok(RecordReader {
+            admin,
+            topic,
+            options,
+            remaining,
+            withheld,
+            readable_ends,
+            failing_since,
+            polls: 0,
+            is_idle: false,
+        })
+    }
+
+    pub(crate) fn topic(&self) -> &TopicInfo {
+        &self.topic
+    }
+
+    /// Returns the offsets that remain to be read in each partition that is not finished.
+    pub(crate) fn remaining(&self) -> impl Iterator<Item = (i32, Range<i64>)> {
+        self.remaining.iter().map(|(key, range)| (key.partition, range.clone()))
+    }
+
+    /// Makes a reader that follows all partitions begin with those that it does not know yet, at their first offset.
+    pub(crate) fn follow_new_partitions(&mut self) -> AdminResult<()> {
+        if !self.options.partitions.is_empty() || self.options.until.is_some() {
+            return Ok(());
+        }
+        let found = self.admin.find_topics(&[&self.topic.name])?.remove(&self.topic.name);
+        // The next poll reports a deleted topic or a missing permission.
+        if let Some(topic) = found.and_then(Result::ok).filter(|topic| topic.id == self.topic.id) {
+            topic.topic_partitions().for_each(|key| _ = self.remaining.entry(key).or_insert(0..i64::MAX));
+            self.topic = topic;
+        }
+        Ok(())
+    }
+
+    /// Stops reading a partition.
+    pub(crate) fn stop(&mut self, partition: i32) {
+        self.remaining.remove(&TopicPartition::new(&self.topic.name, partition));
+    }
+
+    /// Skips to the end of each partition that was more than `max_lag` offsets ahead at the last poll. Returns the number
+    /// of skipped offsets.
+    pub(crate) fn skip_backlog(&mut self, max_lag: i64) -> u64 {
+        let mut skipped = 0;
+        for (key, range) in &mut self.remaining {
+            if let Some(end) = self.readable_ends.get(key).filter(|end| end.saturating_sub(range.start) > max_lag) {
+                skipped += end.abs_diff(std::mem::replace(&mut range.start, *end));
+            }
+        }
+        skipped
     }
 
     /// Returns the offsets before the end position that the reader omits, because they begin with a transaction that
@@ -119,20 +203,26 @@ impl<'a> RecordReader<'a> {
         let fetched = self
             .admin
             .per_leader(self.remaining.keys().cloned(), |leader, keys| self.fetch(leader, keys, fetch_bytes))?;
-        let (mut polled, mut budget, mut failures) = (Polled::default(), max_bytes.max(1), Vec::new());
+        let (mut polled, mut failures, admin) = (Polled::default(), Vec::new(), self.admin);
+        let reserve = |bytes| admin.reserve(bytes);
+        let mut decoder = BatchDecoder::new(&self.options.filter, max_bytes.max(1), &reserve);
         (self.polls, self.is_idle) = (self.polls + 1, true);
         for (key, result) in fetched {
             match result {
                 Ok(fetched) => {
                     self.failing_since.remove(&key);
                     self.is_idle &= fetched.batches.is_empty();
+                    polled.fetched_bytes += fetched.batches.len();
+                    self.readable_ends.insert(key.clone(), fetched.readable_end);
                     let range = self.remaining.get_mut(&key).expect("only remaining partitions are fetched");
-                    decode(fetched, key.partition, range, &self.options.filter, &mut budget, &mut polled.records)
-                        .map_err(|reason| corrupt(&key, range.start, &reason))?;
+                    decoder.decode(fetched, key.partition, range).map_err(|error| {
+                        error.about(format_args!("The batch at offset {} of {key} cannot be read", range.start))
+                    })?;
                 }
                 Err(error) => failures.push((key, error)),
             }
         }
+        polled.records = decoder.records;
         self.recover(failures, &mut polled)?;
         self.remaining.retain(|_, range| !range.is_empty());
         Ok(polled)
@@ -148,7 +238,7 @@ impl<'a> RecordReader<'a> {
         let partitions = keys.iter().map(|key| FetchPartition {
             partition: key.partition,
             fetch_offset: self.remaining[key].start,
-            partition_max_bytes: max_bytes,
+            partition_max_bytes: (max_bytes / keys.len() as i32).max(MIN_PARTITION_BYTES),
             ..Default::default()
         });
         let mut partitions = Vec::from_iter(partitions);
@@ -165,11 +255,13 @@ impl<'a> RecordReader<'a> {
         self.admin.read(Target::Broker(leader), &request, 12..=16, |response| {
             check_error(response.error_code, None)?;
             // A broker that throttles the client responds without partitions.
-            let empty = || Ok(Fetched { batches: Vec::new(), aborted: BTreeSet::new() });
-            let mut results: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), empty())).collect();
+            let mut results: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), Ok(Fetched::default()))).collect();
             results.extend(response.responses.iter().flat_map(|topic| &topic.partitions).map(|it| {
                 let checked = check_resource(ApiKey::Fetch, name, it.error_code, None);
-                (TopicPartition::new(name, it.partition_index), checked.map(|()| Fetched::new(it)))
+                (
+                    TopicPartition::new(name, it.partition_index),
+                    checked.map(|()| Fetched::new(it, self.options.is_read_committed)),
+                )
             }));
             Ok(results)
         })
@@ -201,60 +293,93 @@ impl<'a> RecordReader<'a> {
     }
 }
 
-fn corrupt(key: &TopicPartition, offset: i64, reason: &str) -> AdminError {
-    AdminError::new(ErrorKind::Other, format!("The batch at offset {offset} of {key} cannot be read: {reason}"))
+fn corrupt(reason: impl ToString) -> AdminError {
+    AdminError::new(ErrorKind::Other, reason.to_string())
 }
 
-/// Appends the records of `fetched` within `range` to `records` until `budget` is spent, and advances `range`.
-///
-/// A producer's transactional batches are aborted from the first offset of one of its aborted transactions up to its
-/// next abort marker (KIP-98). The broker lists aborted transactions only for a `read_committed` fetch.
-fn decode(
-    mut fetched: Fetched,
-    partition: i32,
-    range: &mut Range<i64>,
-    filter: &RecordFilter,
-    budget: &mut usize,
-    records: &mut Vec<Record>,
-) -> Result<(), String> {
-    let (mut aborting, mut scratch, mut plain) = (BTreeSet::new(), Scratch::new(), Vec::new());
-    for batch in batches(&fetched.batches) {
-        let batch = match batch {
-            // A broker may cut the last batch at the size limit.
-            Err(BatchError::Truncated { .. }) => break,
-            _ if *budget == 0 || range.is_empty() => break,
-            Ok(batch) if batch.crc_ok() => batch,
-            Ok(_) => return Err("its checksum is wrong".to_owned()),
-            Err(error) => return Err(error.to_string()),
-        };
-        while fetched.aborted.first().is_some_and(|(first_offset, _)| *first_offset <= batch.last_offset()) {
-            aborting.extend(fetched.aborted.pop_first().map(|(_, producer_id)| producer_id));
-        }
-        if batch.attributes().is_control() {
-            if parse_marker(&batch).ok().flatten().is_some_and(|marker| !marker.committed) {
-                aborting.remove(&batch.producer_id());
-            }
-        } else if !(batch.attributes().is_transactional() && aborting.contains(&batch.producer_id())) {
-            for record in batch.records(&mut scratch, &mut plain, MAX_BATCH_BYTES).map_err(|error| error.to_string())? {
-                let record = record.map_err(|error| error.to_string())?;
-                let offset = batch.base_offset().wrapping_add(record.offset_delta.into());
-                if !range.contains(&offset) {
-                    continue;
-                }
-                if *budget == 0 {
-                    return Ok(());
-                }
-                range.start = offset + 1;
-                let record = to_owned(&batch, &record, partition, offset);
-                if filter.matches(&record) {
-                    *budget = budget.saturating_sub(record.memory_bytes());
-                    records.push(record);
-                }
-            }
-        }
-        range.start = range.start.max(batch.last_offset().saturating_add(1));
+/// Collects the matching records of one poll.
+struct BatchDecoder<'a> {
+    filter: &'a RecordFilter,
+    /// The bytes that may still be collected.
+    budget: usize,
+    reserve: &'a dyn Fn(usize) -> AdminResult<()>,
+    /// The size of a decompressed batch for which memory is reserved.
+    plain_limit: usize,
+    records: Vec<Record>,
+}
+
+impl<'a> BatchDecoder<'a> {
+    fn new(filter: &'a RecordFilter, budget: usize, reserve: &'a dyn Fn(usize) -> AdminResult<()>) -> BatchDecoder<'a> {
+        BatchDecoder { filter, budget, reserve, plain_limit: 0, records: Vec::new() }
     }
-    Ok(())
+
+    /// Collects the records of `fetched` within `range` until the budget is spent, and advances `range`.
+    ///
+    /// A producer's transactional batches are aborted from the first offset of one of its aborted transactions up to its
+    /// next abort marker (KIP-98). The broker lists aborted transactions only for a `read_committed` fetch.
+    fn decode(&mut self, mut fetched: Fetched, partition: i32, range: &mut Range<i64>) -> AdminResult<()> {
+        let (mut aborting, mut scratch, mut plain) = (BTreeSet::new(), Scratch::new(), Vec::new());
+        for batch in batches(&fetched.batches) {
+            let batch = match batch {
+                // A broker may cut the last batch at the size limit.
+                Err(BatchError::Truncated { .. }) => break,
+                _ if self.budget == 0 || range.is_empty() => break,
+                Ok(batch) if batch.crc_ok() => batch,
+                Ok(_) => return Err(corrupt("its checksum is wrong")),
+                Err(error) => return Err(corrupt(error)),
+            };
+            while fetched.aborted.first().is_some_and(|(first_offset, _)| *first_offset <= batch.last_offset()) {
+                aborting.extend(fetched.aborted.pop_first().map(|(_, producer_id)| producer_id));
+            }
+            if batch.attributes().is_control() {
+                if parse_marker(&batch).ok().flatten().is_some_and(|marker| !marker.committed) {
+                    aborting.remove(&batch.producer_id());
+                }
+            } else if !(batch.attributes().is_transactional() && aborting.contains(&batch.producer_id())) {
+                let records = loop {
+                    match batch.records(&mut scratch, &mut plain, self.plain_limit) {
+                        Err(CompressionError::TooLarge(_)) if self.plain_limit < MAX_BATCH_BYTES => {
+                            self.raise_limit()?
+                        }
+                        records => break records.map_err(corrupt)?,
+                    }
+                };
+                for record in records {
+                    let record = record.map_err(corrupt)?;
+                    let offset = batch.base_offset().wrapping_add(record.offset_delta.into());
+                    if !range.contains(&offset) {
+                        continue;
+                    }
+                    if self.budget == 0 {
+                        return Ok(());
+                    }
+                    if self.filter.matches(&record) {
+                        let bytes = owned_bytes(&record);
+                        (self.reserve)(bytes)?;
+                        self.budget = self.budget.saturating_sub(bytes);
+                        self.records.push(to_owned(&batch, &record, partition, offset));
+                    }
+                    range.start = offset + 1;
+                }
+            }
+            range.start = range.start.max(batch.last_offset().saturating_add(1));
+        }
+        Ok(())
+    }
+
+    fn raise_limit(&mut self) -> AdminResult<()> {
+        let more = self.plain_limit.max(MIN_PLAIN_BYTES);
+        (self.reserve)(more * DECOMPRESSION_FACTOR)?;
+        self.plain_limit += more;
+        Ok(())
+    }
+}
+
+/// Returns [`Record::memory_bytes`] for the copy of `record`.
+fn owned_bytes(record: &engine::record::Record<'_>) -> usize {
+    let length = |field: Option<&[u8]>| field.map_or(0, <[u8]>::len);
+    let headers = record.headers().map(|(name, value)| size_of::<Header>() + name.len() + length(value));
+    size_of::<Record>() + length(record.key) + length(record.value) + headers.sum::<usize>()
 }
 
 fn to_owned(batch: &BatchView<'_>, record: &engine::record::Record<'_>, partition: i32, offset: i64) -> Record {
@@ -277,9 +402,9 @@ fn to_owned(batch: &BatchView<'_>, record: &engine::record::Record<'_>, partitio
 
 #[cfg(test)]
 mod tests {
-    use engine::record::BatchBuilder;
     use engine::record::batch::set_base_offset;
     use engine::record::control::{EndTransactionMarker, end_transaction_marker};
+    use engine::record::{BatchBuilder, Codec};
 
     use super::*;
 
@@ -308,13 +433,14 @@ mod tests {
             set_base_offset(&mut batch, offset);
             batch
         });
-        Fetched { batches: batches.concat(), aborted: BTreeSet::from([(0, 1)]) }
+        Fetched { batches: batches.concat(), aborted: BTreeSet::from([(0, 1)]), readable_end: 9 }
     }
 
-    fn offsets(fetched: Fetched, range: &mut Range<i64>, mut budget: usize) -> Result<Vec<i64>, String> {
-        let mut records = Vec::new();
-        decode(fetched, 0, range, &RecordFilter::default(), &mut budget, &mut records)?;
-        Ok(records.iter().filter_map(|record| record.offset).collect())
+    fn offsets(fetched: Fetched, range: &mut Range<i64>, budget: usize) -> AdminResult<Vec<i64>> {
+        let filter = RecordFilter::default();
+        let mut decoder = BatchDecoder::new(&filter, budget, &|_| Ok(()));
+        decoder.decode(fetched, 0, range)?;
+        Ok(decoder.records.iter().filter_map(|record| record.offset).collect())
     }
 
     #[test]
@@ -330,6 +456,22 @@ mod tests {
         let mut range = 0..9;
         let polls: Vec<_> = (0..4).map(|_| offsets(transactions(), &mut range, 1).unwrap()).collect();
         assert_eq!(polls, [[2], [3], [5], [6]]);
+    }
+
+    #[test]
+    fn a_compressed_batch_expands_only_into_reserved_memory() {
+        for codec in Codec::ALL.into_iter().filter(|codec| *codec != Codec::None) {
+            let mut builder = BatchBuilder::new().codec(codec);
+            builder.append(0, None, Some(&vec![0; 1 << 20]), &[]);
+            let (batches, filter) = (builder.finish(), RecordFilter::default());
+            let decode_within = |limit: usize| {
+                let left = std::cell::Cell::new(limit);
+                let reserve = |bytes| left.get().checked_sub(bytes).map(|rest| left.set(rest)).ok_or_else(omitted);
+                let fetched = Fetched { batches: batches.clone(), ..Fetched::default() };
+                BatchDecoder::new(&filter, 1, &reserve).decode(fetched, 0, &mut (0..1))
+            };
+            assert_eq!((decode_within(4 << 20), decode_within(8 << 20)), (Err(omitted()), Ok(())), "{codec:?}");
+        }
     }
 
     #[test]

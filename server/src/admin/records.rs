@@ -3,33 +3,71 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use regex_automata::meta::Regex;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A key, a value or a part of a header. In JSON it is a string if it is UTF-8, and otherwise `{"base64": "..."}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Data(pub Vec<u8>);
 
+/// The JSON form of data that is not UTF-8.
 #[derive(Serialize, Deserialize)]
-#[serde(untagged, deny_unknown_fields, expecting = "expected a string or {\"base64\": STRING}")]
-enum DataForm<S> {
-    Text(S),
-    Binary { base64: String },
+#[serde(deny_unknown_fields)]
+struct Binary {
+    base64: String,
 }
 
 impl Serialize for Data {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let text = std::str::from_utf8(&self.0);
-        text.map_or_else(|_| DataForm::Binary { base64: STANDARD.encode(&self.0) }, DataForm::Text)
-            .serialize(serializer)
+        match std::str::from_utf8(&self.0) {
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => Binary { base64: STANDARD.encode(&self.0) }.serialize(serializer),
+        }
     }
 }
 
 impl<'de> Deserialize<'de> for Data {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Data, D::Error> {
-        match DataForm::<String>::deserialize(deserializer)? {
-            DataForm::Text(text) => Ok(Data(text.into_bytes())),
-            DataForm::Binary { base64 } => STANDARD.decode(base64).map(Data).map_err(serde::de::Error::custom),
-        }
+        deserializer.deserialize_any(DataVisitor)
+    }
+}
+
+/// Reads both forms of [`Data`]. An untagged enum would first buffer any JSON value, at many times its size.
+struct DataVisitor;
+
+impl<'de> Visitor<'de> for DataVisitor {
+    type Value = Data;
+
+    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("a string or {\"base64\": STRING}")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Data, E> {
+        Ok(text.as_bytes().into())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Data, A::Error> {
+        let Binary { base64 } = Binary::deserialize(MapAccessDeserializer::new(map))?;
+        STANDARD.decode(base64).map(Data).map_err(Error::custom)
+    }
+}
+
+#[cfg(test)]
+impl schemars::JsonSchema for Data {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Data".into()
+    }
+
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        let base64 = serde_json::json!({ "base64": { "type": "string", "format": "byte" } });
+        schemars::json_schema!({
+            "description": "Bytes: a string if they are UTF-8, and otherwise an object with their Base64 form.",
+            "oneOf": [
+                { "type": "string" },
+                { "type": "object", "properties": base64, "required": ["base64"], "additionalProperties": false },
+            ],
+        })
     }
 }
 
@@ -45,6 +83,7 @@ pub(crate) fn bytes_of(data: &Option<Data>) -> Option<&[u8]> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Header {
     pub key: Data,
@@ -53,17 +92,19 @@ pub(crate) struct Header {
 
 /// A record. One that was read has a partition, an offset and a timestamp.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["value"])))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Record {
-    /// If `None`, the writer chooses the partition.
+    /// If null, the partition is chosen by the key.
     pub partition: Option<i32>,
-    /// The writer ignores it.
+    /// It is ignored in a new record.
     pub offset: Option<i64>,
-    /// Milliseconds since the Unix epoch. If `None`, the writer uses the current time.
+    /// Milliseconds since the Unix epoch. If null, a new record gets the current time.
     pub timestamp: Option<i64>,
     pub key: Option<Data>,
-    /// `None` is a tombstone. JSON must spell it as `null`, so that an omission deletes no key.
+    /// Null is a tombstone. JSON must spell it out, so that an omission deletes no key.
     #[serde(deserialize_with = "Option::deserialize")]
+    #[cfg_attr(test, schemars(with = "Option<Data>"))]
     pub value: Option<Data>,
     #[serde(default)]
     pub headers: Vec<Header>,
@@ -85,13 +126,35 @@ impl Record {
 #[derive(Debug, Default)]
 pub(crate) struct RecordFilter {
     pub key: Option<Vec<u8>>,
-    /// Must match within the key, the value, or the name or value of a header.
+    /// Must match within one field in `scope`.
     pub pattern: Option<Regex>,
+    pub scope: SearchScope,
+}
+
+/// The fields of a record that a search covers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SearchScope {
+    #[default]
+    All,
+    Key,
+    Value,
+    Header,
 }
 
 impl RecordFilter {
-    pub(crate) fn matches(&self, record: &Record) -> bool {
-        self.key.as_deref().is_none_or(|key| bytes_of(&record.key) == Some(key))
-            && self.pattern.as_ref().is_none_or(|pattern| record.fields().any(|field| pattern.is_match(field)))
+    pub(crate) fn is_empty(&self) -> bool {
+        self.key.is_none() && self.pattern.is_none()
+    }
+
+    pub(crate) fn matches(&self, record: &engine::record::Record<'_>) -> bool {
+        let covers = |scope| self.scope == scope || self.scope == SearchScope::All;
+        let headers = record.headers().take_while(|_| covers(SearchScope::Header));
+        let fields =
+            [record.key.filter(|_| covers(SearchScope::Key)), record.value.filter(|_| covers(SearchScope::Value))];
+        let mut fields = fields.into_iter().chain(headers.flat_map(|(name, value)| [Some(name), value])).flatten();
+        self.key.as_deref().is_none_or(|key| record.key == Some(key))
+            && self.pattern.as_ref().is_none_or(|pattern| fields.any(|field| pattern.is_match(field)))
     }
 }

@@ -18,6 +18,9 @@ pub(crate) type Results<K, T> = BTreeMap<K, AdminResult<T>>;
 const MAX_THREADS: usize = 32;
 /// The most partitions, groups or other resources in one request.
 pub(super) const MAX_BATCH: usize = 10_000;
+/// The lists and maps that hold each partition while it is routed, and the size of an entry without the topic's name.
+const ROUTE_COPIES: usize = 5;
+const ROUTE_BYTES: usize = 96;
 /// How long a batch waits for missing leaders or coordinators. It covers a handover or a new topic, but is short, so
 /// that a partition that is offline does not delay the report on all others.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
@@ -32,7 +35,9 @@ pub(crate) fn in_parallel<K: Ord + Send, T: Send>(
     let next = || queue.lock().expect("the queue's lock is not poisoned").next();
     let drain = || std::iter::from_fn(&next).map(|key| (work(&key), key)).collect::<Vec<_>>();
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(drain)).collect();
+        // If the process may not have more threads, those that exist do all the work.
+        let others: Vec<_> =
+            (1..threads).map_while(|_| std::thread::Builder::new().spawn_scoped(scope, drain).ok()).collect();
         let own = drain();
         let others = others.into_iter().flat_map(|thread| thread.join().expect("the work does not panic"));
         others.chain(own).map(|(value, key)| (key, value)).collect()
@@ -49,7 +54,15 @@ impl AdminClient {
         partitions: impl IntoIterator<Item = TopicPartition>,
         send: impl Fn(i32, &[TopicPartition]) -> AdminResult<Results<TopicPartition, T>> + Sync,
     ) -> AdminResult<Results<TopicPartition, T>> {
-        self.per_broker(partitions, |pending| self.leaders(pending), send)
+        let mut bytes = 0;
+        let reserve = |partition: TopicPartition| {
+            bytes += (partition.topic.len() + ROUTE_BYTES) * ROUTE_COPIES;
+            self.reserve((partition.topic.len() + ROUTE_BYTES) * ROUTE_COPIES).map(|()| partition)
+        };
+        let partitions: AdminResult<Vec<_>> = partitions.into_iter().map(reserve).collect();
+        let results = self.per_broker(partitions?, |pending| self.leaders(pending), send);
+        self.release_to(self.reserved().saturating_sub(bytes));
+        results
     }
 
     /// Like [`AdminClient::per_leader`], for the coordinators of groups or transactional ids.
@@ -83,6 +96,7 @@ impl AdminClient {
     /// Returns the id of the leader of each partition.
     pub(crate) fn leaders(&self, partitions: &[TopicPartition]) -> AdminResult<Results<TopicPartition, i32>> {
         let names: BTreeSet<&str> = partitions.iter().map(|it| it.topic.as_str()).collect();
+        let reserved = self.reserved();
         let topics = self.find_topics(&Vec::from_iter(names))?;
         let leader = |it: &TopicPartition| {
             let topic = topics.get(&it.topic).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
@@ -91,7 +105,10 @@ impl AdminClient {
                 .leader
                 .ok_or_else(|| AdminError::from_code(ErrorCode::LeaderNotAvailable, None))
         };
-        Ok(partitions.iter().map(|it| (it.clone(), leader(it))).collect())
+        let leaders = partitions.iter().map(|it| (it.clone(), leader(it))).collect();
+        drop(topics);
+        self.release_to(reserved);
+        Ok(leaders)
     }
 
     fn per_broker<K: Ord + Clone + Sync + Send, T: Send>(

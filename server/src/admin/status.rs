@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult};
-use super::metadata::TopicInfo;
+use super::metadata::{BrokerInfo, TopicInfo};
 use super::quorum::Quorum;
 use super::routing::in_parallel;
 
@@ -93,24 +93,27 @@ pub(crate) struct UnhealthyPartition {
     pub isr: Vec<i32>,
 }
 
-type Nodes = BTreeMap<i32, NodeStatus>;
+pub(super) type Nodes = BTreeMap<i32, NodeStatus>;
+
+/// Returns the status of each broker, as far as the description of the cluster gives it.
+pub(super) fn brokers_of(brokers: Vec<BrokerInfo>) -> Nodes {
+    let node = |broker: BrokerInfo| NodeStatus {
+        id: broker.id,
+        roles: vec!["broker"],
+        state: if broker.is_fenced { "fenced" } else { "up" },
+        address: Some(broker.address),
+        rack: broker.rack,
+        ..NodeStatus::default()
+    };
+    brokers.into_iter().map(|broker| (broker.id, node(broker))).collect()
+}
 
 impl AdminClient {
     pub(crate) fn cluster_status(&self) -> AdminResult<ClusterStatus> {
-        let (cluster, mut nodes) = (self.cluster()?, Nodes::new());
+        let cluster = self.cluster()?;
         let version = self.versions(Target::Any)?.map(|versions| versions.finalized);
         let mut status = ClusterStatus { cluster_id: cluster.cluster_id, version, ..ClusterStatus::default() };
-        for broker in cluster.brokers {
-            let node = NodeStatus {
-                id: broker.id,
-                roles: vec!["broker"],
-                state: if broker.is_fenced { "fenced" } else { "up" },
-                address: Some(broker.address),
-                rack: broker.rack,
-                ..NodeStatus::default()
-            };
-            nodes.insert(node.id, node);
-        }
+        let mut nodes = brokers_of(cluster.brokers);
         match self.quorum() {
             Ok(quorum) => {
                 status.add_quorum(&quorum, &mut nodes);
@@ -202,8 +205,8 @@ impl ClusterStatus {
         }
     }
 
-    fn find_problems(&self) -> Vec<String> {
-        let no_controller = self.controller.is_none().then(|| "no controller is reachable".to_owned());
+    pub(super) fn find_problems(&self) -> Vec<String> {
+        let no_controller = self.controller_error.is_some().then(|| "no controller is reachable".to_owned());
         let nodes = self.nodes.iter().filter_map(|node| match node.state {
             "up" if node.roles.contains(&LOST_DISK) => {
                 Some(format!("node {0} has no vote; run `corelog cluster replace-disk {0}`", node.id))
@@ -268,7 +271,7 @@ impl ClusterStatus {
         Ok(())
     }
 
-    fn add_quorum(&mut self, quorum: &Quorum, nodes: &mut Nodes) {
+    pub(super) fn add_quorum(&mut self, quorum: &Quorum, nodes: &mut Nodes) {
         (self.controller, self.controller_epoch) = (Some(quorum.leader), Some(quorum.term));
         self.metadata_offset = Some(quorum.end_offset - 1);
         for it in quorum.nodes.iter().filter(|it| it.is_voter || it.is_responsive) {

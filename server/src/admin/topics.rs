@@ -43,6 +43,7 @@ pub(crate) struct TopicDescription {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PartitionDescription {
     #[serde(flatten)]
     pub info: PartitionInfo,
@@ -64,6 +65,7 @@ pub(crate) struct TopicSpec {
 
 /// The difference between a topic and its [`TopicSpec`]. The cluster has validated it.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TopicChange {
     pub name: String,
     /// `None` if the topic is created.
@@ -74,6 +76,7 @@ pub(crate) struct TopicChange {
 }
 
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ConfigChange {
     pub name: String,
     /// The value in effect now, which may be a default.
@@ -121,7 +124,7 @@ pub(crate) struct Trim {
 
 /// Returns the replication factor. A partition that is being reassigned lists more replicas, so the smallest count is
 /// taken.
-fn replication_factor(topic: &TopicInfo) -> usize {
+pub(crate) fn replication_factor(topic: &TopicInfo) -> usize {
     topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0)
 }
 
@@ -159,28 +162,37 @@ impl AdminClient {
     /// Describes a topic as far as the client's permissions and the partitions' leaders allow.
     pub(crate) fn describe_topic(&self, name: &str) -> AdminResult<TopicDescription> {
         let topic = self.topic(name)?;
-        let with_leader = || topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| it.leader.is_some());
-        let starts = self.list_offsets(with_leader().map(|(key, _)| key), OffsetSpec::Earliest)?;
-        let responsive = starts.iter().filter(|(_, start)| start.is_ok()).map(|(key, _)| key.clone());
-        let ends = self.list_offsets(responsive, OffsetSpec::Latest)?;
-        let sizes = self.leader_sizes(std::slice::from_ref(&topic), Some(&topic));
+        let (partitions, mut problems) = self.describe_partitions(&topic)?;
         let configs = self.configs(ConfigResource::Topic(name));
-        let errors =
-            starts.values().chain(ends.values()).filter_map(|it| it.as_ref().err()).chain(configs.as_ref().err());
-        let problems = BTreeSet::from_iter(errors.map(|error| error.message.clone()));
-        let partitions = topic.topic_partitions().zip(&topic.partitions).map(|(key, info)| {
-            let [start_offset, end_offset] = [&starts, &ends].map(|all| Some(all.get(&key)?.as_ref().ok()?.offset));
-            PartitionDescription { info: info.clone(), start_offset, end_offset, size_bytes: sizes.get(&key).copied() }
-        });
+        problems.extend(configs.as_ref().err().map(|error| error.message.clone()));
         Ok(TopicDescription {
             name: topic.name.clone(),
             id: topic.id,
             is_internal: topic.is_internal,
             replicas: replication_factor(&topic),
-            partitions: partitions.collect(),
+            partitions,
             configs: configs.unwrap_or_default(),
             problems: problems.into_iter().collect(),
         })
+    }
+
+    /// Describes the partitions that `topic` lists. Also returns the reasons why offsets are missing.
+    pub(crate) fn describe_partitions(
+        &self,
+        topic: &TopicInfo,
+    ) -> AdminResult<(Vec<PartitionDescription>, BTreeSet<String>)> {
+        let with_leader = || topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| it.leader.is_some());
+        let starts = self.list_offsets(with_leader().map(|(key, _)| key), OffsetSpec::Earliest)?;
+        let responsive = starts.iter().filter(|(_, start)| start.is_ok()).map(|(key, _)| key.clone());
+        let ends = self.list_offsets(responsive, OffsetSpec::Latest)?;
+        let sizes = self.leader_sizes(std::slice::from_ref(topic), Some(topic));
+        let errors = starts.values().chain(ends.values()).filter_map(|it| it.as_ref().err());
+        let problems = BTreeSet::from_iter(errors.map(|error| error.message.clone()));
+        let partitions = topic.topic_partitions().zip(&topic.partitions).map(|(key, info)| {
+            let [start_offset, end_offset] = [&starts, &ends].map(|all| Some(all.get(&key)?.as_ref().ok()?.offset));
+            PartitionDescription { info: info.clone(), start_offset, end_offset, size_bytes: sizes.get(&key).copied() }
+        });
+        Ok((partitions.collect(), problems))
     }
 
     /// Creates a topic. With `validate_only`, the cluster only checks that it could.

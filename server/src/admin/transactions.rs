@@ -40,6 +40,7 @@ const UNFINISHED_STATES: [&str; 4] = [ONGOING, "PrepareCommit", "PrepareAbort", 
 
 /// A transactional id, as its coordinator describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Transaction {
     pub transactional_id: String,
     /// Kafka's name of the state, such as `Ongoing` or `CompleteCommit`.

@@ -19,10 +19,12 @@ use crate::security::sasl::{Mechanism, scram};
 pub(crate) const MECHANISMS: [ScramMechanism; 2] = [ScramMechanism::Sha256, ScramMechanism::Sha512];
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct User {
     pub name: String,
     /// The mechanisms for which the user has a password.
     #[serde(serialize_with = "mechanism_names")]
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub mechanisms: Vec<ScramMechanism>,
 }
 

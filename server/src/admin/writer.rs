@@ -4,10 +4,11 @@
 //! therefore appends every record once and in order, also across leader changes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard};
 
 use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use engine::protocol::{ApiKey, ErrorCode, Records};
+use engine::protocol::{ApiKey, ErrorCode, Records, Uuid};
 use engine::record::batch::HEADER_SIZE;
 use engine::record::{BatchBuilder, Codec};
 
@@ -23,6 +24,42 @@ use super::routing::Results;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
+/// The most producers that [`IdleProducers`] keeps, and the most partitions of each.
+const MAX_IDLE_PRODUCERS: usize = 64;
+const MAX_IDLE_PARTITIONS: usize = 1_024;
+
+/// The producer ids of finished writers, oldest first. A broker keeps state for each id and partition, so short-lived
+/// writers that each took a new id would displace the state of other producers.
+#[derive(Default)]
+pub(crate) struct IdleProducers(Mutex<VecDeque<IdleProducer>>);
+
+/// A producer all of whose batches were acknowledged.
+struct IdleProducer {
+    topic_id: Uuid,
+    id_and_epoch: (i64, i16),
+    next_sequences: BTreeMap<i32, i32>,
+}
+
+impl IdleProducers {
+    fn all(&self) -> MutexGuard<'_, VecDeque<IdleProducer>> {
+        self.0.lock().expect("the lock of the idle producers is not poisoned")
+    }
+
+    fn take(&self, topic_id: Uuid) -> Option<IdleProducer> {
+        let mut all = self.all();
+        let newest = all.iter().rposition(|it| it.topic_id == topic_id)?;
+        all.remove(newest)
+    }
+
+    fn put(&self, producer: IdleProducer) {
+        let mut all = self.all();
+        all.extend(Some(producer).filter(|it| it.next_sequences.len() <= MAX_IDLE_PARTITIONS));
+        if all.len() > MAX_IDLE_PRODUCERS {
+            all.pop_front();
+        }
+    }
+}
+
 pub(crate) struct RecordWriter<'a> {
     admin: &'a AdminClient,
     topic: TopicInfo,
@@ -34,6 +71,7 @@ pub(crate) struct RecordWriter<'a> {
     /// The partition of the records without a key. It changes with every write.
     sticky_partition: usize,
     acknowledged: u64,
+    last_offsets: BTreeMap<i32, i64>,
 }
 
 struct Batch {
@@ -61,6 +99,7 @@ impl<'a> RecordWriter<'a> {
             next_sequences: BTreeMap::new(),
             sticky_partition: u16::from_le_bytes(random_bytes()?).into(),
             acknowledged: 0,
+            last_offsets: BTreeMap::new(),
         })
     }
 
@@ -71,6 +110,11 @@ impl<'a> RecordWriter<'a> {
     /// Returns the number of records that all in-sync replicas have acknowledged.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged
+    }
+
+    /// Returns the offset of the last acknowledged record in each partition, as far as the leader has reported it.
+    pub(crate) fn last_offsets(&self) -> &BTreeMap<i32, i64> {
+        &self.last_offsets
     }
 
     /// Writes the records and waits for their acknowledgement. A record without a partition goes to the partition of
@@ -88,9 +132,11 @@ impl<'a> RecordWriter<'a> {
                 self.admin.per_leader(queues.keys().cloned(), |leader, keys| self.send(leader, keys, &queues))?
             {
                 match result {
-                    Ok(()) => {
-                        self.acknowledged +=
-                            queues.get_mut(&key).and_then(VecDeque::pop_front).map_or(0, |it| it.records)
+                    Ok(base_offset) => {
+                        let records = queues.get_mut(&key).and_then(VecDeque::pop_front).map_or(0, |it| it.records);
+                        self.acknowledged += records;
+                        self.last_offsets
+                            .extend((base_offset >= 0).then(|| (key.partition, base_offset + records as i64 - 1)));
                     }
                     Err(error) if failure.as_ref().is_none_or(AdminError::may_pass) => failure = Some(error.about(key)),
                     Err(_) => {}
@@ -104,6 +150,22 @@ impl<'a> RecordWriter<'a> {
             }
         }
         self.producer = Some(producer);
+        Ok(())
+    }
+
+    /// Like [`RecordWriter::write`], but continues an idle producer if there is one, and leaves its own in `idle`.
+    pub(crate) fn write_as_idle(&mut self, records: &[Record], idle: &IdleProducers) -> AdminResult<()> {
+        if let Some(IdleProducer { id_and_epoch, next_sequences, .. }) = idle.take(self.topic.id) {
+            (self.producer, self.next_sequences) = (Some(id_and_epoch), next_sequences);
+        }
+        self.write(records)?;
+        if let Some(id_and_epoch) = self.producer.take() {
+            idle.put(IdleProducer {
+                topic_id: self.topic.id,
+                id_and_epoch,
+                next_sequences: std::mem::take(&mut self.next_sequences),
+            });
+        }
         Ok(())
     }
 
@@ -162,7 +224,8 @@ impl<'a> RecordWriter<'a> {
         Ok(queues)
     }
 
-    fn send(&self, leader: i32, keys: &[TopicPartition], queues: &Queues) -> AdminResult<Results<TopicPartition, ()>> {
+    /// Sends the oldest batch of each partition in `keys`. Returns their base offsets, or -1 where unknown.
+    fn send(&self, leader: i32, keys: &[TopicPartition], queues: &Queues) -> AdminResult<Results<TopicPartition, i64>> {
         let name = self.topic.name.as_str();
         let partition_data = keys.iter().map(|key| PartitionProduceData {
             index: key.partition,
@@ -185,7 +248,7 @@ impl<'a> RecordWriter<'a> {
                         check_resource(ApiKey::Produce, name, it.error_code, of_record.or(it.error_message.as_deref()))
                     }
                 };
-                (TopicPartition::new(name, it.index), result)
+                (TopicPartition::new(name, it.index), result.map(|()| it.base_offset))
             });
             Ok(results.collect())
         })

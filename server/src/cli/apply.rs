@@ -12,9 +12,9 @@ use super::args::{ClientArgs, ConfirmArgs, read_input};
 use super::outcome::{Outcome, SUCCESS};
 use super::output::{DRY_RUN, count};
 use super::topic::render_change;
-use super::values;
 use crate::admin::configs::ConfigChanges;
 use crate::admin::topics::TopicSpec;
+use crate::admin::values;
 
 #[derive(Debug, Args)]
 pub struct ApplyArgs {

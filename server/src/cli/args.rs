@@ -8,9 +8,10 @@ use clap::{Args, Subcommand};
 
 use super::contexts::{Context, Contexts};
 use super::outcome::Failure;
-use super::{output, values};
+use super::output;
 use crate::admin::AdminClient;
 use crate::admin::credentials::Credentials;
+use crate::admin::{ConnectionPool, values};
 use crate::config::host_and_port;
 
 const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:9092";
@@ -88,7 +89,7 @@ impl ClientArgs {
         let file = self.command_config.clone().or_else(|| context?.command_config);
         let file = file.or_else(|| variable("CORELOG_COMMAND_CONFIG").map(PathBuf::from));
         let credentials = file.as_deref().map_or(Ok(Credentials::default()), Credentials::read)?;
-        Ok(AdminClient::new(bootstrap, credentials, self.timeout))
+        Ok(AdminClient::new(ConnectionPool::new(bootstrap, credentials), self.timeout))
     }
 
     /// Returns the given flags that select the cluster, for a command that the operator may run next.

@@ -5,9 +5,10 @@ use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS};
-use super::{output, values};
+use super::output;
 use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
 use crate::admin::configs::{ConfigChanges, ConfigSource};
+use crate::admin::values;
 
 /// The subcommands of `corelog cluster config`.
 #[derive(Debug, Subcommand)]

@@ -6,9 +6,9 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Outcome, SUCCESS};
 use super::output::{self, count};
-use super::values;
 use crate::admin::TopicPartition;
 use crate::admin::elections::ElectionType;
+use crate::admin::values;
 
 /// The most partitions that a message names.
 const MAX_NAMED_PARTITIONS: usize = 10;

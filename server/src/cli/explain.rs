@@ -8,10 +8,10 @@ use indicatif::ProgressBar;
 use super::args::ClientArgs;
 use super::outcome::{Failure, Outcome, health};
 use super::output::{count, escape};
-use super::values;
 use crate::admin::clock::{now, sleep};
 use crate::admin::explain::command::{Command, Subject};
 use crate::admin::explain::finding::{Explanation, Finding, Severity};
+use crate::admin::values;
 use crate::admin::{AdminClient, AdminResult, ErrorKind, TopicPartition};
 
 /// The most findings in the text output.

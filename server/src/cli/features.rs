@@ -5,8 +5,9 @@ use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Outcome, SUCCESS};
-use super::{output, values};
+use super::output;
 use crate::admin::features::{Feature, FeatureChange};
+use crate::admin::values;
 
 /// The arguments of `corelog cluster features`.
 #[derive(Debug, Args)]

@@ -9,9 +9,9 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS, health};
 use super::output::{self, count, escape, number, or_dash, table};
-use super::values;
 use crate::admin::groups::seek::{OffsetPlan, SeekTarget, TopicSelection};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupList, GroupMember, LagTrend};
+use crate::admin::values;
 use crate::admin::{AdminClient, clock};
 
 /// The subcommands of `corelog group`.
@@ -87,17 +87,7 @@ pub struct Position(SeekTarget);
 pub struct Selection(TopicSelection);
 
 fn parse_target(text: &str) -> Result<Position, String> {
-    let expected = |_| {
-        "expected earliest, latest, a time such as -15m or 2026-03-01T12:00:00Z, a shift such as +100 or -100, or an \
-         offset"
-    };
-    Ok(Position(match (text, text.parse::<i64>()) {
-        ("earliest", _) => SeekTarget::Earliest,
-        ("latest", _) => SeekTarget::Latest,
-        (_, Ok(by)) if text.starts_with(['+', '-']) => SeekTarget::Shift(by),
-        (_, Ok(offset)) => SeekTarget::Offset(offset),
-        (_, Err(_)) => SeekTarget::Time(values::time_ms(text).map_err(expected)?),
-    }))
+    values::seek_target(text).map(Position)
 }
 
 fn parse_selection(text: &str) -> Result<Selection, String> {

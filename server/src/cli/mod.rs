@@ -30,7 +30,6 @@ pub mod top;
 mod topic;
 pub mod txn;
 mod user;
-mod values;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -13,9 +13,9 @@ use serde::Serialize;
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, count, duration, escape, list, note, number, size, table, timestamp};
-use super::values;
 use crate::admin::clock::{now, sleep};
 use crate::admin::metadata::Reassignment;
+use crate::admin::values;
 use crate::admin::{AdminClient, AdminResult};
 
 /// The most partitions that the text output lists.

@@ -7,8 +7,8 @@ use serde_json::json;
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, size, table};
-use super::values;
 use crate::admin::quotas::{Quota, QuotaEntity};
+use crate::admin::values;
 
 /// The flag and Kafka's key of each limit.
 const LIMITS: [(&str, &str); 5] = [

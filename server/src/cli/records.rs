@@ -11,10 +11,10 @@ use serde_json::json;
 use super::args::ClientArgs;
 use super::outcome::{Failure, Outcome, SUCCESS, health};
 use super::output::{self, count, note};
-use super::values;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
-use crate::admin::records::{Data, Header, Record, RecordFilter, bytes_of};
+use crate::admin::records::{Data, Header, Record, RecordFilter, SearchScope, bytes_of};
+use crate::admin::values;
 use crate::admin::writer::RecordWriter;
 
 /// The most input that one write holds, apart from a longer line.
@@ -95,6 +95,9 @@ pub struct ConsumeArgs {
     /// Print only the records whose key, value or a header matches this regular expression
     #[arg(long, value_name = "REGEX", value_parser = pattern)]
     grep: Option<Regex>,
+    /// The fields that --grep searches. header covers the names and the values of headers
+    #[arg(long = "in", value_name = "FIELDS", default_value = "all", requires = "grep")]
+    scope: SearchScope,
     /// Format of the output: text for one value per line, or json for one object per line with all fields. --json
     /// also selects json
     #[arg(long, value_name = "FORMAT", default_value = "text", hide_possible_values = true)]
@@ -208,7 +211,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         from: args.from,
         until: (!args.follow).then_some(args.until),
         is_read_committed: !args.uncommitted,
-        filter: RecordFilter { key: args.key.map(String::into_bytes), pattern: args.grep },
+        filter: RecordFilter { key: args.key.map(String::into_bytes), pattern: args.grep, scope: args.scope },
     };
     let admin = client.connect()?;
     let (mut reader, mut left) =

@@ -12,9 +12,10 @@ use console::Term;
 use super::args::ClientArgs;
 use super::client::{library, text_or_dash, user};
 use super::outcome::{Outcome, SUCCESS};
-use super::{output, values};
+use super::output;
 use crate::admin::clock::sleep;
 use crate::admin::node_stats::{Activity, ClientActivity, CoreActivity, NodeActivity, TopicActivity};
+use crate::admin::values;
 use crate::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 
 /// The least number of topics and of connections that are requested from each broker. A broker selects them by its own

@@ -9,11 +9,11 @@ use super::operations::{self, MoveArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{self, DRY_RUN, count, list, note, number, or_dash, size, table};
 use super::records::{self, ConsumeArgs, ProduceArgs};
-use super::values;
 use crate::admin::ErrorKind;
 use crate::admin::configs::ConfigSource;
 use crate::admin::offsets::Position;
 use crate::admin::topics::{ConfigChange, TopicChange, TopicDescription, TopicSpec, TopicSummary, Trim};
+use crate::admin::values;
 
 /// The subcommands of `corelog topic`.
 #[derive(Debug, Subcommand)]

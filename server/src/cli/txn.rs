@@ -8,8 +8,8 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS, health};
 use super::output::{self, count, duration, number, or_dash, table, timestamp};
-use super::values;
 use crate::admin::transactions::{OpenTransaction, Owner, Transaction};
+use crate::admin::values;
 use crate::admin::{AdminClient, TopicPartition};
 
 /// The most partitions that a row or a question names.

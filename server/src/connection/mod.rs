@@ -12,6 +12,7 @@
 //! - A request's memory is reserved as its bytes arrive and released when it completes.
 
 mod eviction;
+mod gateway;
 mod reader;
 
 use std::cell::{Cell, RefCell};
@@ -24,7 +25,7 @@ use bytes::Bytes;
 use engine::io::local::Notify;
 use engine::io::{Class, Instant, Stream, copy_out};
 use engine::memory::{self, Reservation};
-use engine::node::Accepted;
+use engine::node::Origin;
 use engine::protocol::frame::{FrameError, PREFIX_BYTES};
 use futures_lite::future;
 
@@ -35,6 +36,8 @@ use crate::handlers::produce::{self, InFlightProduce};
 use crate::request::{Concurrency, ConnectionError, RequestContext, Response, try_reserve_response};
 use crate::response_memory::with_memory;
 use crate::security::authentication::{self, Authenticator};
+use crate::security::principal::ANONYMOUS;
+use crate::security::sasl::Identity;
 use crate::{handlers, limits, listener};
 pub use eviction::{evict_slow_readers, reap_connections};
 use reader::{FrameReader, PartialRequest};
@@ -116,13 +119,27 @@ pub(crate) enum CloseReason {
 }
 
 /// Authenticates an accepted connection and serves its requests until it closes.
-pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, accepted: Accepted) {
+pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, origin: Origin) {
+    let (accepted, identity) = match origin {
+        Origin::Listener(accepted) => (accepted, None),
+        Origin::Gateway => match Box::pin(gateway::admit(&broker, &stream)).await {
+            Some((accepted, user)) => (accepted, Some(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)))),
+            None => return stream.shutdown(),
+        },
+    };
     let client_listener = broker.config.security.listeners[accepted.listener].clone();
     let client = Client::new(accepted.peer, client_listener, connections.next_id(), broker.io().now());
     let mut reservation = broker.core.memory_budget().empty_reservation(memory::Class::Connections);
     reservation.force_resize(connection_bytes(client.listener.tls.is_some()));
-    // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.
-    if let Some((stream, authenticator)) = Box::pin(authentication::establish(&broker, &client, stream)).await {
+    let established = match identity {
+        Some(identity) => {
+            client.set_identity(identity);
+            Some((stream.without_zero_copy(), None))
+        }
+        // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.
+        None => Box::pin(authentication::establish(&broker, &client, stream)).await,
+    };
+    if let Some((stream, authenticator)) = established {
         serve_requests(Rc::new(Connection::new(broker.clone(), connections, stream, client)), authenticator).await;
     }
     listener::on_close(&broker, accepted);

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::cluster::authorize_cluster;
 use super::{error_fields, exclusive_response_permit};
 use crate::broker::Broker;
+use crate::http::monitoring;
+use crate::logging;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::Operation;
-use crate::{http, logging};
 
 /// The longest request body that is parsed.
 const MAX_BODY_BYTES: usize = 1 << 10;
@@ -57,7 +58,7 @@ async fn render(broker: &Broker, request: DiagnosticsRequest) -> Result<Vec<u8>,
     let config = broker.config.clone();
     let rendered = broker.io().spawn_blocking(move || {
         let text = match request {
-            DiagnosticsRequest::Metrics => http::metrics_text(&config),
+            DiagnosticsRequest::Metrics => monitoring::metrics_text(&config),
             DiagnosticsRequest::Log => logging::recent_lines(),
         };
         serde_json::to_vec(&text).expect("a string is serializable as JSON")

@@ -32,6 +32,7 @@ pub mod share_fetch;
 pub mod share_groups;
 pub mod share_offsets;
 pub mod share_state;
+pub mod summary;
 pub mod tokens;
 pub mod topics;
 pub mod transactions;

@@ -621,6 +621,7 @@ fn class_name(class: Class) -> &'static str {
         Class::ZeroCopy => "zero_copy",
         Class::Remote => "remote",
         Class::Lag => "lag",
+        Class::Http => "http",
         Class::RequestProcessing => "request_processing",
     }
 }

@@ -57,7 +57,8 @@ macro_rules! responses {
             $(Api::$api => respond::<$request>($context, |_request, response| {
                 fill!(response _request $code; $($fields)*);
             }),)*
-            Api::CorelogRemoteStorage | Api::CorelogOperations | Api::CorelogLag | Api::CorelogNodeStats | Api::CorelogDiagnostics => None,
+            Api::CorelogRemoteStorage | Api::CorelogOperations | Api::CorelogLag | Api::CorelogNodeStats
+            | Api::CorelogDiagnostics | Api::CorelogSummary => None,
         }
     };
 }

@@ -130,6 +130,16 @@ impl Listener {
         })
     }
 
+    /// Returns true if clients need neither a certificate nor a SASL login.
+    pub fn admits_anonymous(&self) -> bool {
+        self.sasl.is_none() && !self.requires_certificate()
+    }
+
+    /// Returns true if clients must present a certificate.
+    pub fn requires_certificate(&self) -> bool {
+        self.tls.as_ref().is_some_and(Tls::requires_certificate)
+    }
+
     /// Maps a certificate chain that TLS has verified to a user name. Returns `None` if the chain is empty or SASL
     /// determines the user.
     ///

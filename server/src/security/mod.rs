@@ -9,6 +9,7 @@ pub mod access;
 pub mod audit;
 pub mod authentication;
 pub mod authorizer;
+pub(crate) mod caller;
 pub mod certificates;
 pub mod changes;
 pub mod controller_listener;

@@ -16,6 +16,7 @@ use engine::io::describe_tls_error;
 use engine::link::trust::Trust;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -52,6 +53,8 @@ struct LoadedTls {
     key: Arc<CertifiedKey>,
     /// The certificates of the truststore. Empty if peers are not asked for a certificate.
     trusted: Vec<CertificateDer<'static>>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    versions: Vec<&'static SupportedProtocolVersion>,
     server: Arc<ServerConfig>,
     /// The TLS configuration for connecting to other nodes. `None` unless this is the listener for inter-node traffic.
     client: Option<Arc<ClientConfig>>,
@@ -81,6 +84,32 @@ impl Tls {
     /// Returns the current server configuration, for a new connection.
     pub fn config(&self) -> Arc<ServerConfig> {
         self.current().server.clone()
+    }
+
+    /// Returns true if clients must present a certificate.
+    pub fn requires_certificate(&self) -> bool {
+        matches!(self.peer_auth, PeerAuth::Required | PeerAuth::Nodes(_))
+    }
+
+    /// Returns the current verifier of client certificates, or `None` if clients are not asked for one.
+    pub(crate) fn client_verifier(&self) -> Option<Arc<dyn ClientCertVerifier>> {
+        Some(self.current().verifier.clone()).filter(|verifier| verifier.offer_client_auth())
+    }
+
+    /// Returns a server configuration that asks for a certificate of the CAs of `verifiers`, and accepts any or none.
+    /// The handshake proves only that the client has the certificate's key, so the caller must verify the chain.
+    pub(crate) fn config_without_verification(&self, verifiers: &[Arc<dyn ClientCertVerifier>]) -> Arc<ServerConfig> {
+        let (server, versions) = {
+            let current = self.current();
+            (current.server.clone(), current.versions.clone())
+        };
+        let Some(verifier) = trust::deferred_verifier(verifiers) else { return server };
+        let builder =
+            ServerConfig::builder_with_provider(server.crypto_provider().clone()).with_protocol_versions(&versions);
+        let builder = builder.expect("the current configuration has the same provider and versions");
+        let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(server.cert_resolver.clone());
+        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        Arc::new(config)
     }
 
     /// Returns the certificate's expiry time in seconds since the Unix epoch.
@@ -288,7 +317,7 @@ fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<Load
         PeerAuth::Required | PeerAuth::Nodes(_) => trust::client_verifier(&trusted, true)?,
     };
     let resolver = Arc::new(SingleCertAndKey::from(key.clone()));
-    let mut server = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
+    let mut server = builder.with_client_cert_verifier(verifier.clone()).with_cert_resolver(resolver);
     // Resume sessions only with tickets, because a session cache would need a lock shared by all cores. Each reload
     // creates new ticket keys, so a client that is no longer trusted cannot resume.
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -297,7 +326,7 @@ fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<Load
         server.ticketer = aws_lc_rs::Ticketer::new().map_err(unusable)?;
     }
     let client = is_inter_node.then(|| client_config(&stores)).transpose()?.map(Arc::new);
-    Ok(LoadedTls { stores, key, trusted, server: Arc::new(server), client })
+    Ok(LoadedTls { stores, key, trusted, verifier, versions: versions(scope), server: Arc::new(server), client })
 }
 
 fn provider(scope: &Scope<'_>) -> CryptoProvider {

@@ -33,17 +33,22 @@ pub struct Publisher {
     unknown: BTreeMap<Uuid, (Traffic, u32)>,
     /// This core's share of the memory of the table, and the memory for sampling its partitions.
     memory: Reservation,
+    /// This core's part of the memory of the HTTP server.
+    http_memory: Reservation,
 }
 
 impl Publisher {
     /// Task that publishes whenever the core is signalled: once per second, and for each query. Never returns.
     pub async fn run(broker: Rc<Broker>, connections: Rc<Connections>) {
         let (core, config) = (broker.core.clone(), broker.config.clone());
-        let memory = core.memory_budget().empty_reservation(Class::Partitions);
-        let mut publisher = Publisher { broker, connections, row_generation: 0, unknown: BTreeMap::new(), memory };
+        let [memory, http_memory] =
+            [Class::Partitions, Class::Http].map(|it| core.memory_budget().empty_reservation(it));
+        let mut publisher =
+            Publisher { broker, connections, row_generation: 0, unknown: BTreeMap::new(), memory, http_memory };
         loop {
             let seen = core.signals().generation();
             let queries = config.shared.queries.unanswered_by(core.io().core());
+            publisher.http_memory.force_resize(config.shared.http_memory.recent_peak() / config.node.serving_cores());
             publisher.publish_partitions().await;
             publisher.publish_traffic().await;
             for query in queries {

@@ -147,6 +147,7 @@ impl AddAssign for Traffic {
 
 /// One client connection. The client chooses its id and its software name, so treat them as untrusted.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ClientReport {
     /// The core that serves the connection.
@@ -179,6 +180,7 @@ pub struct ClientReport {
 
 /// A histogram of durations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Latencies {
     /// The upper bound of each bucket in microseconds, ascending.

@@ -12,10 +12,9 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use engine::io::{Instant, Io};
+use engine::io::Instant;
 use engine::metadata::configs::broker_configs::BrokerValues;
 use engine::protocol::Uuid;
 use engine::shard::message::PartitionId;
@@ -23,11 +22,11 @@ use engine::shard::sampling::{LeaderOffsets, PartitionSample};
 
 use super::ranking::RecentRate;
 use super::report::Traffic;
+use super::shared_table::SharedTable;
+use super::summary::TopicUsage;
 
 /// The entries of a [`TrafficBuffer`] before they are merged by topic.
 const BUFFER_ENTRIES: usize = 256;
-/// The pause of a core that finds the table locked.
-const LOCK_RETRY: Duration = Duration::from_millis(1);
 /// A `BTreeMap` needs up to this multiple of the size of its entries.
 const MAP_OVERHEAD: usize = 2;
 
@@ -125,6 +124,8 @@ pub struct TopicTable {
     /// The number of topics with counters of their own.
     series: usize,
     other: Traffic,
+    /// The traffic of all topics, including deleted ones.
+    total: Traffic,
     /// The record bytes in each data directory, by its index.
     dir_bytes: BTreeMap<usize, u64>,
     /// Empty unless the options need them.
@@ -190,6 +191,7 @@ impl TopicTable {
 
     /// Adds traffic to the topic's own counters, or else to the shared ones.
     pub(crate) fn add(&mut self, topic: Uuid, traffic: Traffic) {
+        self.total += traffic;
         let Some(entry) = self.topics.get_mut(&topic).filter(|_| traffic != Traffic::default()) else {
             return self.other += traffic;
         };
@@ -219,6 +221,17 @@ impl TopicTable {
         let own = self.topics.iter().filter_map(|(id, entry)| Some((*id, *entry.series.as_deref()?)));
         let rest = self.topics.iter().filter(|(_, entry)| entry.series.is_none());
         (own.chain(rest.map(|(id, _)| (*id, Traffic::default()))).take(self.options.max_series).collect(), self.other)
+    }
+
+    /// Returns the traffic of all topics since the broker started.
+    pub(crate) fn total(&self) -> Traffic {
+        self.total
+    }
+
+    /// Returns the size and the recent traffic of a topic that has a replica on this broker.
+    pub(crate) fn usage(&mut self, topic: Uuid, now: Instant) -> Option<TopicUsage> {
+        let TopicEntry { size_bytes, total, rate, .. } = self.topics.get_mut(&topic)?;
+        Some(TopicUsage { disk_bytes: *size_bytes, bytes_per_s: rate.read(now, total.bytes_in + total.bytes_out) })
     }
 
     /// Returns the record bytes of each topic.
@@ -252,27 +265,7 @@ impl TopicTable {
 }
 
 /// The node's [`TopicTable`].
-#[derive(Debug, Default)]
-pub struct SharedTopicTable(Mutex<TopicTable>);
-
-impl SharedTopicTable {
-    /// Runs one short `step` on a core. The core serves its other tasks while the table is locked.
-    pub(crate) async fn with<T>(&self, io: &Io, step: impl FnOnce(&mut TopicTable) -> T) -> T {
-        loop {
-            match self.0.try_lock() {
-                Ok(mut table) => return step(&mut table),
-                Err(TryLockError::WouldBlock) => {}
-                Err(TryLockError::Poisoned(_)) => panic!("the topic table's lock is poisoned"),
-            }
-            io.sleep(LOCK_RETRY).await;
-        }
-    }
-
-    /// Locks the table. Only for threads that are not cores.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, TopicTable> {
-        self.0.lock().expect("the topic table's lock is not poisoned")
-    }
-}
+pub type SharedTopicTable = SharedTable<TopicTable>;
 
 #[cfg(test)]
 mod tests {

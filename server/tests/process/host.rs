@@ -50,7 +50,7 @@ fn helper_threads_avoid_the_shard_if_there_is_another_cpu() {
     let cpus = inherited_cpus();
     let others = if cpus.len() > 1 { &cpus[1..] } else { &cpus[..] };
     assert_eq!(cpus_of("shard-0"), Some(vec![cpus[0]]));
-    for name in ["corelog", "log", "audit", "metrics"] {
+    for name in ["corelog", "log", "audit", "async", "history"] {
         assert_eq!(await_some(name, || cpus_of(name)), others, "{name}");
     }
     assert!(broker.log().contains(&format!("shard-0={0} metadata={0} helpers=", cpus[0])), "{}", broker.log());

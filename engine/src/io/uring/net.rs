@@ -2,7 +2,8 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -109,6 +110,13 @@ pub struct UringStream {
 
 /// A connection that is being moved from one core to another.
 pub struct DetachedUringStream(TcpStream);
+
+impl DetachedUringStream {
+    /// Wraps a Unix stream socket. An adopted stream uses only system calls that work on every stream socket.
+    pub(in crate::io) fn local(socket: UnixStream) -> DetachedUringStream {
+        DetachedUringStream(OwnedFd::from(socket).into())
+    }
+}
 
 impl UringStream {
     pub(in crate::io) fn io(&self) -> UringIo {

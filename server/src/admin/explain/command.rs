@@ -8,6 +8,7 @@ use crate::admin::metadata::TopicPartition;
 
 /// The thing to explain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", tag = "kind", content = "id")]
 pub(crate) enum Subject {
     Cluster,

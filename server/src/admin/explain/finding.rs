@@ -14,6 +14,7 @@ const MAX_LISTED: usize = 100;
 
 /// How bad a finding is, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Severity {
     /// Requests of clients fail or wait now.
@@ -28,6 +29,7 @@ pub(crate) enum Severity {
 ///
 /// The order is that of the output: by severity, and causes before their effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Cause {
     NoQuorum,
@@ -95,14 +97,17 @@ impl Cause {
 
 /// Something that an operator can do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Step {
     /// An imperative clause in lower case, without a full stop.
     pub action: String,
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub command: Option<Command>,
 }
 
 /// One problem, with its reasons and remedies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Finding {
     pub cause: Cause,
     pub severity: Severity,
@@ -181,6 +186,7 @@ impl Finding {
 
 /// All findings about one subject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Explanation {
     pub subject: Subject,
     /// True if all findings are notices.

@@ -126,7 +126,11 @@ impl<'c> Survey<'c> {
         }
         for (id, response) in in_parallel(survey.facts.nodes.keys().copied(), |id| admin.versions(Target::Broker(*id)))
         {
-            survey.facts.nodes.entry(id).or_default().is_reachable = response.is_ok();
+            match response {
+                // The HTTP API may not connect to the node, which says nothing about the node's health.
+                Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Denied) => return Err(error),
+                _ => survey.facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
+            }
         }
         survey.read_quorum();
         match admin.topics() {

@@ -23,6 +23,7 @@ const NO_OFFSET: i64 = i64::MAX;
 
 /// The direction in which a group's lag is changing.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "direction", rename_all = "snake_case")]
 pub(crate) enum LagTrend {
     Steady,

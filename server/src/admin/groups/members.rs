@@ -1,6 +1,6 @@
 //! Describes the state and members of groups, whose protocols are not known in advance.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::protocol::data::ConsumerProtocolAssignment;
 use engine::protocol::messages::{ConsumerGroupDescribeRequest, DescribeGroupsRequest, ShareGroupDescribeRequest};
@@ -34,6 +34,28 @@ impl AdminClient {
             }
         }
         Ok(groups)
+    }
+
+    /// Replaces each classic group that has been assigned a topic that the client may not describe with an error.
+    /// Brokers do that themselves for the other protocols, but pass a classic assignment on as opaque bytes.
+    pub(super) fn deny_hidden_assignments(&self, groups: &mut Groups) -> AdminResult<()> {
+        let classic = groups.values().flatten().filter(|group| group.kind == GroupKind::Classic);
+        // A broker returns only the offsets of visible topics, so a topic with an offset needs no request.
+        let (visible, others): (Vec<_>, Vec<_>) =
+            classic.flat_map(|group| &group.partitions).partition(|it| it.committed.is_some());
+        let [visible, others] =
+            [visible, others].map(|all| BTreeSet::from_iter(all.iter().map(|it| it.topic.as_str())));
+        let unknown = Vec::from_iter(others.difference(&visible).copied());
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        let topics = self.find_topics(&unknown)?;
+        let is_hidden = |topic: &String| matches!(topics.get(topic), Some(Err(it)) if it.kind == ErrorKind::Denied);
+        let has_hidden = |group: &&GroupDescription| group.partitions.iter().any(|it| is_hidden(&it.topic));
+        for group in Vec::from_iter(groups.values().flatten().filter(has_hidden).cloned()) {
+            insert(groups, ApiKey::ConsumerGroupDescribe, group, ErrorCode::TopicAuthorizationFailed.code());
+        }
+        Ok(())
     }
 
     fn classic_groups(&self, broker: i32, groups: Vec<Str<'_>>) -> AdminResult<Groups> {

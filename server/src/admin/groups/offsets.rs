@@ -66,6 +66,22 @@ fn still_running(group: &str, members: &str) -> AdminError {
     AdminError::new(ErrorKind::Conflict, message)
 }
 
+/// Converts the topic and error code of each partition in the response to storing offsets. They fail independently.
+fn check_stored<'t>(api: ApiKey, group: &str, codes: impl Iterator<Item = (&'t str, i16)>) -> AdminResult<()> {
+    let (stored, failed): (Vec<_>, Vec<_>) = codes.partition(|(_, code)| *code == ErrorCode::None.code());
+    let result = failed.first().map_or(Ok(()), |(topic, code)| check_change(api, group, Some(topic), *code));
+    result.map_err(|error| if stored.is_empty() { error } else { partly_stored(error) })
+}
+
+fn partly_stored(error: AdminError) -> AdminError {
+    match error.may_have_changed {
+        true => error,
+        false => {
+            AdminError { may_have_changed: true, ..error.and("The offsets of some other partitions were changed") }
+        }
+    }
+}
+
 /// Converts an error code in the response to a change of `group`. `topic` is set if the code is that of one topic.
 fn check_change(api: ApiKey, group: &str, topic: Option<&str>, code: i16) -> AdminResult<()> {
     use ErrorCode as E;
@@ -122,6 +138,7 @@ impl AdminClient {
             for group in &response.groups {
                 let mut positions = BTreeMap::new();
                 for topic in group.topics.iter() {
+                    self.reserve_names(&topic.name, topic.partitions.len(), 3)?;
                     for it in topic.partitions.iter().filter(|it| it.error_code == 0 && it.committed_offset >= 0) {
                         let metadata = it.metadata.as_deref().unwrap_or_default().to_owned();
                         let position =
@@ -151,6 +168,7 @@ impl AdminClient {
                 for group in &response.groups {
                     let mut positions = BTreeMap::new();
                     for topic in group.topics.iter() {
+                        self.reserve_names(&topic.topic_name, topic.partitions.len(), 3)?;
                         for it in &topic.partitions {
                             let position = GroupPartition {
                                 committed: Some(it.start_offset).filter(|offset| *offset >= 0),
@@ -172,12 +190,13 @@ impl AdminClient {
 
     /// Stores the new offsets of `changes`, which are sorted. A failure can leave some of them stored.
     pub(super) fn store_offsets(&self, group: &str, kind: GroupKind, changes: &[OffsetChange]) -> AdminResult<()> {
-        for changes in changes.chunks(MAX_COMMITTED) {
+        for (index, changes) in changes.chunks(MAX_COMMITTED).enumerate() {
             let by_topic = changes.chunk_by(|one, next| one.topic == next.topic).collect();
-            match kind {
-                GroupKind::Share => self.alter_share_offsets(group, by_topic)?,
-                GroupKind::Classic | GroupKind::Consumer => self.commit_offsets(group, by_topic)?,
-            }
+            let stored = match kind {
+                GroupKind::Share => self.alter_share_offsets(group, by_topic),
+                GroupKind::Classic | GroupKind::Consumer => self.commit_offsets(group, by_topic),
+            };
+            stored.map_err(|error| if index > 0 { partly_stored(error) } else { error })?;
         }
         Ok(())
     }
@@ -195,10 +214,11 @@ impl AdminClient {
         });
         let request = OffsetCommitRequest { group_id: group.into(), topics: topics.collect(), ..Default::default() };
         self.change_idempotent(coordinator(group), &request, 2..=9, |response| {
-            let mut results =
-                response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-            results
-                .try_for_each(|(topic, it)| check_change(ApiKey::OffsetCommit, group, Some(&topic.name), it.error_code))
+            let codes = response
+                .topics
+                .iter()
+                .flat_map(|topic| topic.partitions.iter().map(|it| (&*topic.name, it.error_code)));
+            check_stored(ApiKey::OffsetCommit, group, codes)
         })
     }
 
@@ -222,9 +242,11 @@ impl AdminClient {
                 return Err(AdminError::new(ErrorKind::NotFound, message));
             }
             check_change(api, group, None, response.error_code)?;
-            let mut results =
-                response.responses.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-            results.try_for_each(|(topic, it)| check_change(api, group, Some(&topic.topic_name), it.error_code))
+            let codes = response
+                .responses
+                .iter()
+                .flat_map(|topic| topic.partitions.iter().map(|it| (&*topic.topic_name, it.error_code)));
+            check_stored(api, group, codes)
         })
     }
 

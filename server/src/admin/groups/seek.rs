@@ -29,6 +29,7 @@ pub(crate) struct TopicSelection {
 
 /// New offsets for a group.
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct OffsetPlan {
     pub group: String,
     pub kind: GroupKind,
@@ -41,6 +42,7 @@ pub(crate) struct OffsetPlan {
 }
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct OffsetChange {
     pub topic: String,
     pub partition: i32,
@@ -126,6 +128,29 @@ impl AdminClient {
         });
         let kind = if source.kind == GroupKind::Share { GroupKind::Share } else { GroupKind::Classic };
         Ok(OffsetPlan::new(to, target.as_ref(), kind, changes.collect()))
+    }
+
+    /// Applies the offsets of an earlier plan, given as the old and the new offset of each partition.
+    pub(crate) fn set_offsets(
+        &self,
+        name: &str,
+        offsets: BTreeMap<TopicPartition, (Option<i64>, i64)>,
+    ) -> AdminResult<()> {
+        let changes = offsets.into_iter().map(|(TopicPartition { topic, partition }, (old, new))| OffsetChange {
+            topic,
+            partition,
+            old,
+            new,
+            end: new,
+            is_clamped: false,
+            metadata: String::new(),
+        });
+        self.apply_offsets(&OffsetPlan::new(
+            name,
+            self.find_group(name)?.as_ref(),
+            GroupKind::Classic,
+            changes.collect(),
+        ))
     }
 
     /// Stores the offsets of `plan`, unless the group has members or has committed other offsets since it was made.

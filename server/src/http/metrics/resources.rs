@@ -1,5 +1,6 @@
 //! The metrics of a node's cores and directories, and those that describe the node itself.
 
+use engine::io::Instant;
 use engine::metadata::image::MetadataImage;
 
 use super::{Node, Renderer, labels};
@@ -24,7 +25,7 @@ fn cores(text: &mut Renderer<'_>, node: &Node) {
     let name = "corelog_core_stall_seconds";
     text.family(name, "gauge", "Seconds since each core last ran its tasks. The highest index is the metadata core.");
     for (report, core) in reports.iter().zip(text.cores) {
-        text.sample(name, &labelled(report, &[]), crate::http::heartbeat_age(core, node.now).as_secs_f64());
+        text.sample(name, &labelled(report, &[]), node.now.since(Instant(core.heartbeat_ns.get())).as_secs_f64());
     }
     let name = "corelog_core_cpu";
     text.family(name, "gauge", "Number of the CPU to which each core is pinned.");

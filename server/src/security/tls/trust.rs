@@ -37,6 +37,60 @@ pub(super) fn server_verifier(trusted: &[CertificateDer<'static>]) -> Result<Arc
     Ok(Arc::new(Verifiers::new(trusted, build)?))
 }
 
+/// Returns a verifier that checks only the signatures of the handshake, and names the CAs of all `verifiers` to the
+/// client. Returns `None` if there are none.
+pub(super) fn deferred_verifier(verifiers: &[Arc<dyn ClientCertVerifier>]) -> Option<Arc<dyn ClientCertVerifier>> {
+    let hints = verifiers.iter().flat_map(|verifier| verifier.root_hint_subjects()).cloned().collect();
+    Some(Arc::new(Deferred { signatures: verifiers.first()?.clone(), hints }))
+}
+
+#[derive(Debug)]
+struct Deferred {
+    signatures: Arc<dyn ClientCertVerifier>,
+    hints: Vec<DistinguishedName>,
+}
+
+impl ClientCertVerifier for Deferred {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.hints
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.signatures.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.signatures.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.signatures.supported_verify_schemes()
+    }
+}
+
 /// Describes the trusted certificates that admit peers in Kafka but cannot do so here, with the remedy.
 pub(super) fn ineffective_certificates(trusted: &[CertificateDer<'_>]) -> Vec<String> {
     let parsed: Vec<_> = trusted.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1)).collect();

@@ -1,24 +1,40 @@
-//! Parsers for the values of flags. Their errors follow clap's "invalid value for FLAG:".
+//! Parsers for the values of flags and HTTP parameters. Their errors follow clap's "invalid value for FLAG:".
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::admin::TopicPartition;
 use crate::admin::clock::wall_clock_ms;
+use crate::admin::groups::seek::SeekTarget;
 use crate::admin::offsets::Position;
 
+/// The most digits in a duration. With more, it could reach 2^64 seconds, at which humantime panics.
+const MAX_DURATION_DIGITS: usize = 11;
+/// The most digits in a size. With more, the arithmetic of parse-size could wrap.
+const MAX_SIZE_DIGITS: usize = 19;
+
+fn digits(text: &str) -> usize {
+    text.bytes().filter(u8::is_ascii_digit).count()
+}
+
 /// Parses a duration with units, such as `500ms`, `15m`, `1h30m` or `7d`.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|_| "expected a duration such as 500ms, 30s, 15m, 12h or 7d".to_owned())
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let parsed = Some(text)
+        .filter(|text| digits(text) <= MAX_DURATION_DIGITS)
+        .and_then(|text| humantime::parse_duration(text).ok());
+    parsed.ok_or_else(|| "expected a duration such as 500ms, 30s, 15m, 12h or 7d".to_owned())
 }
 
 /// Parses a number of bytes, such as `4096`, `1.5GiB` or `10G`. As in the broker's flags, all units are powers of 1024.
-pub(super) fn size(text: &str) -> Result<u64, String> {
-    let parsed = parse_size::Config::new().with_binary().parse_size(text);
-    parsed.map_err(|_| "expected a size such as 512KiB, 100MiB or 10GiB".to_owned())
+pub(crate) fn size(text: &str) -> Result<u64, String> {
+    let parse = |text| parse_size::Config::new().with_binary().parse_size(text).ok();
+    Some(text)
+        .filter(|text| digits(text) <= MAX_SIZE_DIGITS)
+        .and_then(parse)
+        .ok_or_else(|| "expected a size such as 512KiB, 100MiB or 10GiB".to_owned())
 }
 
 /// Parses bytes per second, such as `200MiB/s` or `200MiB`.
-pub(super) fn rate(text: &str) -> Result<u64, String> {
+pub(crate) fn rate(text: &str) -> Result<u64, String> {
     size(text.strip_suffix("/s").unwrap_or(text)).map_err(|_| "expected a rate such as 200MiB/s".to_owned())
 }
 
@@ -26,7 +42,7 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 /// an RFC 3339 time, a date, and `@` followed by milliseconds. A time without an offset is in UTC.
 ///
 /// The flag needs `allow_hyphen_values`.
-pub(super) fn time_ms(text: &str) -> Result<i64, String> {
+pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
     let parsed = match (text.strip_prefix('-'), text.strip_prefix('@')) {
         _ if text == "now" => Some(wall_clock_ms()),
         (Some(ago), _) => {
@@ -58,13 +74,13 @@ fn rfc3339_ms(text: &str) -> Option<i64> {
 }
 
 /// Parses a partition, such as `orders-3`.
-pub(super) fn partition(text: &str) -> Result<TopicPartition, String> {
+pub(crate) fn partition(text: &str) -> Result<TopicPartition, String> {
     TopicPartition::parse(text).ok_or("expected a topic and a partition number, such as orders-3".to_owned())
 }
 
 /// Parses a position in a partition: `earliest`, `latest`, an offset, `-N` for N offsets before the end, or a time as
 /// in [`time_ms`].
-pub(super) fn position(text: &str) -> Result<Position, String> {
+pub(crate) fn position(text: &str) -> Result<Position, String> {
     match (text, text.parse::<i64>()) {
         ("earliest", _) => Ok(Position::Earliest),
         ("latest", _) => Ok(Position::Latest),
@@ -76,14 +92,29 @@ pub(super) fn position(text: &str) -> Result<Position, String> {
     }
 }
 
+/// Parses the new position of a group: `earliest`, `latest`, an offset, a signed shift, or a time as in [`time_ms`].
+pub(crate) fn seek_target(text: &str) -> Result<SeekTarget, String> {
+    let expected = |_| {
+        "expected earliest, latest, a time such as -15m or 2026-03-01T12:00:00Z, a shift such as +100 or -100, or an \
+         offset"
+    };
+    Ok(match (text, text.parse::<i64>()) {
+        ("earliest", _) => SeekTarget::Earliest,
+        ("latest", _) => SeekTarget::Latest,
+        (_, Ok(by)) if text.starts_with(['+', '-']) => SeekTarget::Shift(by),
+        (_, Ok(offset)) => SeekTarget::Offset(offset),
+        (_, Err(_)) => SeekTarget::Time(time_ms(text).map_err(expected)?),
+    })
+}
+
 /// Parses `KEY=VALUE`. The value may be empty or contain `=`.
-pub(super) fn key_value(text: &str) -> Result<(String, String), String> {
+pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Parses a config as `KEY=VALUE`, and converts the value with [`config_value`].
-pub(super) fn config(text: &str) -> Result<(String, String), String> {
+pub(crate) fn config(text: &str) -> Result<(String, String), String> {
     let (key, value) = key_value(text)?;
     let value = config_value(&key, &value)?;
     Ok((key, value))
@@ -91,7 +122,7 @@ pub(super) fn config(text: &str) -> Result<(String, String), String> {
 
 /// Converts a value with a unit to the number that the config `key` takes: `7d` for a name that ends in `.ms`, `10GiB`
 /// for a name with `bytes`, and `50MiB/s` for a name that ends in `rate`. Other values are returned as they are.
-pub(super) fn config_value(key: &str, value: &str) -> Result<String, String> {
+pub(crate) fn config_value(key: &str, value: &str) -> Result<String, String> {
     let has_unit =
         value.starts_with(|c: char| c.is_ascii_digit()) && value.ends_with(|c: char| c.is_ascii_alphabetic());
     match () {
@@ -117,6 +148,15 @@ mod tests {
         for text in ["", "15m", "17", "-15", "1970-13-01", "1970-01-02T00:00:00+1", "1970-01-02T00:00:0\u{e9}"] {
             assert!(time_ms(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn huge_numbers_are_errors() {
+        for text in ["18446744073709551615s1000ms", "184467440 737095516 15s1000ms"] {
+            assert!(duration(text).is_err() && position(&format!("-{text}")).is_err(), "{text}");
+        }
+        assert_eq!(time_ms("-99999999999y").ok(), None);
+        assert!(size("184467440737095516155e-1B").is_err());
     }
 
     #[test]

@@ -1,0 +1,123 @@
+//! Summaries whose cost does not grow with the number of partitions. Needs Corelog.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use engine::protocol::ApiKey;
+use serde::de::DeserializeOwned;
+
+use super::client::{AdminClient, CoordinatorType, Target};
+use super::error::{AdminError, AdminResult, ErrorKind};
+use super::routing::in_parallel;
+use crate::stats::summary::{
+    Event, LagOrder, LagPoint, LaggingGroup, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage, Totals,
+    TrafficPoint,
+};
+
+/// The responses of the brokers that have responded, and one sentence for each of the others.
+pub(crate) struct Gathered<T> {
+    pub value: T,
+    pub warnings: Vec<String>,
+}
+
+impl AdminClient {
+    fn summary<T: DeserializeOwned>(&self, target: Target<'_>, request: &SummaryRequest) -> AdminResult<T> {
+        self.read_json(target, ApiKey::CorelogSummary, request)
+    }
+
+    /// Sends `request` to broker `node`, or else to all unfenced brokers. Fails only if none responds.
+    fn gather<T: DeserializeOwned + Send>(
+        &self,
+        node: Option<i32>,
+        request: &SummaryRequest,
+    ) -> AdminResult<Gathered<Vec<T>>> {
+        let cluster = self.cluster()?;
+        if let Some(id) = node.filter(|id| cluster.brokers.iter().all(|broker| broker.id != *id)) {
+            return Err(AdminError::new(ErrorKind::NotFound, format!("The cluster has no broker {id}")));
+        }
+        let brokers = node.map_or_else(|| cluster.live_brokers(), |id| vec![id]);
+        let (mut gathered, mut first_error) = (Gathered { value: Vec::new(), warnings: Vec::new() }, None);
+        for (id, result) in in_parallel(brokers, |id| self.summary(Target::Broker(*id), request)) {
+            match result {
+                Ok(response) => gathered.value.push(response),
+                Err(error) => {
+                    gathered.warnings.push(format!("Broker {id} is left out: {error}"));
+                    first_error.get_or_insert(error);
+                }
+            }
+        }
+        let all_fenced = || AdminError::new(ErrorKind::Unavailable, "All brokers are fenced");
+        if gathered.value.is_empty() { Err(first_error.unwrap_or_else(all_fenced)) } else { Ok(gathered) }
+    }
+
+    /// Counts the partitions that the client may describe.
+    pub(crate) fn totals(&self) -> AdminResult<Totals> {
+        self.summary(Target::Any, &SummaryRequest::Totals)
+    }
+
+    /// Returns one page of topics, with their sizes if the client may describe the cluster.
+    pub(crate) fn topic_page(&self, query: TopicQuery) -> AdminResult<Gathered<TopicPage>> {
+        let mut page: TopicPage = self.summary(Target::Any, &SummaryRequest::Topics(query))?;
+        if !page.may_describe_cluster || page.topics.is_empty() {
+            return Ok(Gathered { value: page, warnings: Vec::new() });
+        }
+        let request = SummaryRequest::TopicUsage(page.topics.iter().map(|topic| topic.name.clone()).collect());
+        let Gathered { value: usages, warnings } = self
+            .gather::<BTreeMap<String, TopicUsage>>(None, &request)
+            .unwrap_or_else(|error| Gathered { value: Vec::new(), warnings: vec![error.message] });
+        for topic in &mut page.topics {
+            topic.usage = usages.iter().filter_map(|it| it.get(&topic.name).copied()).reduce(|one, other| TopicUsage {
+                disk_bytes: one.disk_bytes + other.disk_bytes,
+                bytes_per_s: one.bytes_per_s + other.bytes_per_s,
+            });
+        }
+        Ok(Gathered { value: page, warnings })
+    }
+
+    /// Returns the bytes in the remote tier for each partition of `topic` that has any.
+    pub(crate) fn remote_bytes(&self, topic: &str) -> AdminResult<BTreeMap<i32, u64>> {
+        self.summary(Target::Any, &SummaryRequest::RemoteBytes(topic.to_owned()))
+    }
+
+    /// Returns the current load of a broker.
+    pub(crate) fn node_usage(&self, broker: i32, with_cores: bool) -> AdminResult<NodeUsage> {
+        self.summary(Target::Broker(broker), &SummaryRequest::Usage { with_cores })
+    }
+
+    /// Returns the traffic of the last `window_s` seconds on broker `node`, or else summed over all brokers.
+    pub(crate) fn traffic(&self, node: Option<i32>, window_s: u32) -> AdminResult<Gathered<Vec<TrafficPoint>>> {
+        let Gathered { value: nodes, warnings } =
+            self.gather::<Vec<TrafficPoint>>(node, &SummaryRequest::Traffic { window_s })?;
+        // A broker may not have recorded the newest point yet, which would look like a drop.
+        let end_ms = nodes.iter().filter_map(|points| Some(points.last()?.time_ms)).min().unwrap_or(0);
+        let mut sums = BTreeMap::<i64, TrafficPoint>::new();
+        for point in nodes.into_iter().flatten().filter(|point| point.time_ms <= end_ms) {
+            let sum =
+                sums.entry(point.time_ms).or_insert(TrafficPoint { time_ms: point.time_ms, ..Default::default() });
+            sum.bytes_in_per_s += point.bytes_in_per_s;
+            sum.bytes_out_per_s += point.bytes_out_per_s;
+            sum.produce_p99_us = sum.produce_p99_us.max(point.produce_p99_us);
+        }
+        Ok(Gathered { value: sums.into_values().collect(), warnings })
+    }
+
+    /// Returns the `limit` groups that were furthest behind when their coordinators last measured them.
+    pub(crate) fn lagging_groups(&self, order: LagOrder, limit: usize) -> AdminResult<Gathered<Vec<LaggingGroup>>> {
+        let Gathered { value, warnings } =
+            self.gather::<Vec<LaggingGroup>>(None, &SummaryRequest::LaggingGroups { order, limit })?;
+        let mut groups = value.concat();
+        groups.sort_by_cached_key(|group| (Reverse(order.measure(group.lag, group.age_ms)), group.name.clone()));
+        groups.truncate(limit);
+        Ok(Gathered { value: groups, warnings })
+    }
+
+    /// Returns the lag of a group over the last hour, or since its coordinator took it over.
+    pub(crate) fn lag_history(&self, group: &str) -> AdminResult<Vec<LagPoint>> {
+        self.summary(Target::Coordinator(CoordinatorType::Group, group), &SummaryRequest::LagHistory(group.to_owned()))
+    }
+
+    /// Returns the recent events after `after_ms`, oldest first.
+    pub(crate) fn events(&self, after_ms: i64) -> AdminResult<Vec<Event>> {
+        self.summary(Target::Any, &SummaryRequest::Events { after_ms })
+    }
+}

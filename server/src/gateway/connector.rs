@@ -1,0 +1,210 @@
+//! Opens connections to the brokers for one [`Caller`].
+//!
+//! The own broker is reached through a socket pair, and the others through their inter-node ports. Client listeners
+//! would not do: they cannot be given a browser's certificate or address, and their advertised names need not be
+//! reachable from inside the cluster.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use engine::io::DetachedStream;
+use engine::io::mailbox::ExternalSender;
+use engine::link::connection::{Channel, Greeting, Preamble};
+use engine::link::frame::{HEADER_BYTES, Header};
+use engine::metadata::features;
+use engine::node::{Message, Origin};
+use engine::version::{Version, VersionOffer};
+
+use crate::admin::connection::{Connection, Connector, Tool, Transport, cannot_connect, connect};
+use crate::admin::{AdminError, AdminResult, ErrorKind};
+use crate::broker::BrokerConfig;
+use crate::http_memory::Charge;
+use crate::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
+
+/// Connections are kept open between requests while they use at most the descriptor limit divided by this number.
+const DESCRIPTOR_DIVISOR: usize = 32;
+const MAX_KEPT_CONNECTIONS: usize = 1_024;
+/// The memory of an idle connection with TLS.
+const CONNECTION_BYTES: usize = 32 << 10;
+
+/// The range of the rate at which a search reads.
+const MAX_SEARCH_BYTES_PER_S: f64 = (32 << 20) as f64;
+const MIN_SEARCH_BYTES_PER_S: f64 = (4 << 20) as f64;
+/// The load of the busiest core at which a search would have no rate left.
+const SEARCH_BUSY_SHARE: f64 = 0.2;
+/// Below this traffic of producers, the load is not theirs, and may be that of the search itself.
+const MIN_PRODUCE_BYTES_PER_S: f64 = (256 << 10) as f64;
+
+/// The node to which the HTTP API belongs.
+pub(crate) struct LocalNode {
+    pub config: Arc<BrokerConfig>,
+    cores: ExternalSender<Message>,
+    next_core: AtomicUsize,
+    /// The open connections of all callers.
+    connections: AtomicUsize,
+}
+
+impl LocalNode {
+    pub(crate) fn new(config: Arc<BrokerConfig>, cores: ExternalSender<Message>) -> LocalNode {
+        LocalNode { config, cores, next_core: AtomicUsize::new(0), connections: AtomicUsize::new(0) }
+    }
+
+    /// Returns true once the cores accept connections. Before that, they must not get any message.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.config.shared.listening.load(Ordering::Relaxed)
+    }
+
+    /// Makes core 0 publish the current metadata soon.
+    pub(crate) fn refresh_image(&self) {
+        if self.is_serving() {
+            self.cores.send(0, Message::Signal);
+        }
+    }
+
+    /// Makes the shards read the memory use of the HTTP server.
+    pub(crate) fn signal_shards(&self) {
+        if self.is_serving() {
+            (0..self.config.node.shards).for_each(|core| self.cores.send(core, Message::Signal));
+        }
+    }
+
+    /// Returns the rate at which a search may read. Reading old records delays the flushes of producers, so the rate falls
+    /// as they load this node, which stands for the cluster.
+    pub(crate) fn search_bytes_per_s(&self) -> f64 {
+        let usage = self.config.shared.traffic_history.lock().usage.clone();
+        let load = if usage.rates.bytes_in_per_s < MIN_PRODUCE_BYTES_PER_S { 0.0 } else { usage.max_busy_share };
+        (MAX_SEARCH_BYTES_PER_S * (1.0 - load / SEARCH_BUSY_SHARE)).max(MIN_SEARCH_BYTES_PER_S)
+    }
+
+    /// Returns the address under which the admin client knows this node.
+    pub(crate) fn address(&self) -> String {
+        address_of(self.config.node.node_id)
+    }
+
+    fn connect_locally(&self, deadline: Instant) -> io::Result<Transport> {
+        assert!(self.is_serving(), "the HTTP API must reject requests while the node starts");
+        let (own, other) = UnixStream::pair()?;
+        let core = self.next_core.fetch_add(1, Ordering::Relaxed) % self.config.node.shards;
+        self.cores.send(core, Message::Connection(DetachedStream::local(other), Origin::Gateway));
+        // The transport uses only calls that work on every stream socket.
+        Ok(Transport::new(TcpStream::from(OwnedFd::from(own)), None, deadline))
+    }
+
+    /// Connects to the inter-node port of broker `id`, and performs the handshake of [`engine::link::connection`].
+    fn connect_to_node(&self, id: i32, deadline: Instant) -> AdminResult<Transport> {
+        let (node, shared, image) = (&self.config.node, &self.config.shared, self.config.shared.image());
+        let failed = |error: io::Error| cannot_connect(&address_of(id), &error);
+        let address = image.brokers.get(&id).and_then(|broker| broker.cluster_address());
+        let (Some(address), Some(cluster), Some(sender)) = (address, &node.cluster, shared.link_identity.get()) else {
+            return Err(failed(io::Error::other("it is not registered")));
+        };
+        let offer = VersionOffer::new(features::version(&image), node.settings.max_version());
+        let opening = Greeting { sender: *sender, offer }.opening(Preamble { to: id, channel: Channel::Gateway });
+        let opening = opening.ok_or_else(|| {
+            let message = format!(
+                "The HTTP API reaches other nodes from corelog.version {} on; run `corelog cluster upgrade`",
+                Version::V6
+            );
+            // Callers take `Unsupported` to mean that the broker has nothing of the requested kind.
+            AdminError::new(ErrorKind::Conflict, message)
+        })?;
+        let open = || {
+            let tls = cluster.trust.client_session(&address)?;
+            let mut transport = Transport::new(connect(&address, deadline)?, tls, deadline);
+            if let Some(certificate) = transport.handshake()? {
+                cluster.trust.check_node(&certificate).map_err(io::Error::other)?;
+            }
+            transport.write_all(&opening.concat())?;
+            transport.flush()?;
+            let mut header = [0; HEADER_BYTES];
+            transport.read_exact(&mut header)?;
+            let peer = Header::parse(&header, 0).map_err(io::Error::other)?.sender;
+            match (peer.cluster_id, peer.node_id) == (sender.cluster_id, id) {
+                true => Ok(transport),
+                false => Err(io::Error::other("another node has its address")),
+            }
+        };
+        open().map_err(failed)
+    }
+}
+
+fn address_of(id: i32) -> String {
+    format!("node {id}")
+}
+
+/// Counts an open connection until it is dropped.
+struct OpenConnection {
+    node: Arc<LocalNode>,
+    _memory: Charge,
+}
+
+impl OpenConnection {
+    fn new(node: Arc<LocalNode>) -> OpenConnection {
+        node.connections.fetch_add(1, Ordering::Relaxed);
+        let memory = node.config.shared.http_memory.empty_charge();
+        memory.force_grow(CONNECTION_BYTES);
+        OpenConnection { node, _memory: memory }
+    }
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        self.node.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The [`Connector`] of one caller.
+pub(super) struct CallerConnector {
+    pub node: Arc<LocalNode>,
+    pub caller: Caller,
+}
+
+impl CallerConnector {
+    fn introduce(&self, transport: &mut Transport) -> io::Result<Admission> {
+        transport.write_all(&caller::encode(&self.caller))?;
+        transport.flush()?;
+        let mut length = [0; size_of::<u32>()];
+        transport.read_exact(&mut length)?;
+        let mut reply = vec![0; (u32::from_be_bytes(length) as usize).min(MAX_MESSAGE_BYTES)];
+        transport.read_exact(&mut reply)?;
+        Ok(serde_json::from_slice(&reply)?)
+    }
+}
+
+impl Connector for CallerConnector {
+    fn address_of(&self, id: i32, _: &str, _: i32) -> String {
+        address_of(id)
+    }
+
+    fn connect(&self, address: &str, deadline: Instant) -> AdminResult<Connection> {
+        let id =
+            address.strip_prefix("node ").and_then(|id| id.parse().ok()).expect("the address comes from address_of");
+        let failed = |error: io::Error| cannot_connect(address, &error);
+        let mut transport = match id == self.node.config.node.node_id {
+            true => self.node.connect_locally(deadline).map_err(failed)?,
+            false => self.node.connect_to_node(id, deadline)?,
+        };
+        match self.introduce(&mut transport).map_err(failed)? {
+            Admission::Admitted => {}
+            Admission::Denied(reason) => return Err(AdminError::new(ErrorKind::Denied, reason)),
+            Admission::Unavailable(reason) => return Err(AdminError::new(ErrorKind::Unreachable, reason)),
+        }
+        Connection::open(address, transport, Tool::Http, Some(Box::new(OpenConnection::new(self.node.clone()))))
+    }
+
+    fn keeps_idle(&self) -> bool {
+        let config = &self.node.config;
+        let by_descriptors = config.node.descriptors.map_or(usize::MAX, |all| all / DESCRIPTOR_DIVISOR);
+        let by_memory = config.shared.http_memory.limit() / 8 / CONNECTION_BYTES;
+        self.node.connections.load(Ordering::Relaxed) <= by_descriptors.min(by_memory).min(MAX_KEPT_CONNECTIONS)
+    }
+
+    fn tool(&self) -> Tool {
+        Tool::Http
+    }
+}

@@ -1,0 +1,123 @@
+//! Groups, their lag and their offsets.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::call::Call;
+use super::endpoint::NoQuery;
+use super::paging::{Limit, Page, PageQuery, SearchQuery};
+use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
+use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
+use crate::admin::{TopicPartition, values};
+use crate::http::problem::{ApiResult, Problem};
+use crate::stats::summary::{LagOrder, LagPoint, LaggingGroup};
+
+pub(super) fn list(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<GroupSummary>> {
+    let (mut names, warnings) = call.admin().find_group_names()?;
+    names.retain(|name| query.matches(&[name]));
+    let page = query.page().select(names, String::clone)?;
+    let list = call.admin().summarize_groups(&page.items, warnings)?;
+    Ok(page.with_items(list.groups, list.warnings))
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct LagQuery {
+    order: LagOrder,
+    limit: Limit,
+}
+
+pub(super) fn lagging(call: &Call, query: LagQuery, (): ()) -> ApiResult<Page<LaggingGroup>> {
+    let groups = call.admin().lagging_groups(query.order, query.limit.0)?;
+    Ok(Page::whole(groups.value, groups.warnings))
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct Group {
+    #[serde(flatten)]
+    summary: GroupSummary,
+    /// The id of the coordinating broker.
+    coordinator: i32,
+    assignor: String,
+    /// Null without lag, or until the coordinator has observed the group for ten seconds.
+    trend: Option<LagTrend>,
+}
+
+pub(super) fn get(call: &Call, _: NoQuery, (): ()) -> ApiResult<Group> {
+    let group = call.admin().describe_group(call.name("group"))?;
+    let (coordinator, assignor, trend) = (group.coordinator, group.assignor.clone(), group.trend);
+    Ok(Group { summary: group.into_summary(), coordinator, assignor, trend })
+}
+
+pub(super) fn delete(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
+    Ok(call.admin().delete_group(call.name("group"))?)
+}
+
+pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupMember>> {
+    let mut members = call.admin().existing_group(call.name("group"))?.members;
+    members.sort_by(|one, other| one.id.cmp(&other.id));
+    query.select(members, |member| member.id.clone())
+}
+
+pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {
+    let mut group = call.admin().existing_group(call.name("group"))?;
+    let mut page = query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))?;
+    group.partitions = std::mem::take(&mut page.items);
+    call.admin().measure_lag(std::slice::from_mut(&mut group))?;
+    Ok(page.with_items(group.partitions, group.error))
+}
+
+pub(super) fn history(call: &Call, _: NoQuery, (): ()) -> ApiResult<Page<LagPoint>> {
+    Ok(Page::whole(call.admin().lag_history(call.name("group"))?, Vec::new()))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub(super) struct SeekQuery {
+    /// `earliest`, `latest`, an offset, a shift such as `+100` or `-100`, or a time such as `-15m` or
+    /// `2026-03-01T12:00:00Z`.
+    to: String,
+    /// The default is all topics in which the group has offsets. With a topic, the group need not exist.
+    topic: Option<String>,
+    /// Partition indexes of `topic`, separated by commas. The default is all.
+    partitions: Option<String>,
+}
+
+pub(super) fn preview(call: &Call, query: SeekQuery, (): ()) -> ApiResult<OffsetPlan> {
+    let to = values::seek_target(&query.to).map_err(|reason| Problem::invalid(format!("to is invalid: {reason}")))?;
+    let partitions = query.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse().ok());
+    let partitions = partitions.collect::<Option<Vec<_>>>().filter(|it| it.is_empty() || query.topic.is_some());
+    let partitions = partitions.ok_or_else(|| Problem::invalid("partitions needs a topic, and indexes such as 0,3"))?;
+    let selection = query.topic.map(|topic| TopicSelection { topic, partitions });
+    Ok(call.admin().plan_seek(call.name("group"), to, selection.as_slice())?)
+}
+
+/// The `changes` of a preview. Their other fields are ignored.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct NewOffsets {
+    changes: Vec<NewOffset>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct NewOffset {
+    topic: String,
+    partition: i32,
+    /// The committed offset that is expected now, or null if none is.
+    old: Option<i64>,
+    #[cfg_attr(test, schemars(range(min = 0)))]
+    new: i64,
+}
+
+pub(super) fn set_offsets(call: &Call, _: NoQuery, NewOffsets { changes }: NewOffsets) -> ApiResult<()> {
+    if changes.is_empty() || changes.iter().any(|it| it.new < 0) {
+        return Err(Problem::invalid("The request needs at least one change, and no offset may be negative"));
+    }
+    let offsets = changes.into_iter().map(|it| (TopicPartition::new(it.topic, it.partition), (it.old, it.new)));
+    Ok(call.admin().set_offsets(call.name("group"), BTreeMap::from_iter(offsets))?)
+}

@@ -1,0 +1,216 @@
+//! Reads, searches, follows and produces records.
+
+use std::time::Duration;
+
+use engine::record::Codec;
+use regex_automata::meta::Regex;
+use regex_automata::util::syntax;
+use serde::{Deserialize, Serialize};
+
+use super::call::Call;
+use super::endpoint::NoQuery;
+use super::paging::{Limit, decode_cursor, encode_cursor};
+use crate::admin::clock::now;
+use crate::admin::offsets::Position;
+use crate::admin::reader::{ReadOptions, RecordReader};
+use crate::admin::records::{Record, RecordFilter, SearchScope};
+use crate::admin::scan::{MAX_PARTITIONS, PageLimits, ScanCursor};
+use crate::admin::writer::RecordWriter;
+use crate::admin::{ErrorKind, values};
+use crate::http::problem::{ApiResult, Problem};
+
+const MAX_SEARCH_BYTES: usize = 256;
+/// The memory of a compiled search, including the cache of its automaton.
+const SEARCH_MEMORY_BYTES: usize = 256 << 10;
+/// The memory for the records of one event.
+const STREAM_POLL_BYTES: usize = 1 << 20;
+const SAMPLE_POLL_BYTES: usize = 256 << 10;
+/// The pause between two polls of a stream. Each poll reads the metadata of the topic, which adds time per partition.
+const STREAM_PAUSE: Duration = Duration::from_millis(250);
+const STREAM_PAUSE_PER_PARTITION: Duration = Duration::from_micros(200);
+/// The interval at which a stream looks for added partitions.
+const NEW_PARTITION_INTERVAL: Duration = Duration::from_secs(3);
+/// A sampling stream skips to the end of a partition that is this many offsets ahead.
+const MAX_SAMPLE_LAG: i64 = 1_000;
+/// The most records in one event of a sampling stream.
+const MAX_SAMPLE_RECORDS: usize = 50;
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ReadQuery {
+    /// The start in each partition: `earliest`, `latest`, an offset, `-N` for N offsets before the end, or a time such as
+    /// `-15m`, `2026-03-01T12:00:00Z` or `@` with milliseconds since the Unix epoch. The default is `earliest` for a page,
+    /// and `latest` for a stream.
+    from: Option<String>,
+    /// The position before which to stop, in the same forms. The default is `latest`. Not for a stream.
+    until: Option<String>,
+    /// Return one page with the newest records, newest first, instead of reading from a position. Not for a stream.
+    newest: bool,
+    /// Partition indexes, separated by commas. The default is all.
+    partitions: Option<String>,
+    /// Only the records with exactly this key.
+    key: Option<String>,
+    /// Only the records that contain this text, of at most 256 bytes. Case matters.
+    contains: Option<String>,
+    /// The fields that `contains` searches.
+    r#in: SearchScope,
+    /// Also return the records of open and aborted transactions.
+    uncommitted: bool,
+    /// Let a stream skip records when the topic is too fast, rather than fall behind. Not for a page.
+    sample: bool,
+    /// The `next_cursor` of the previous page, or the id of the last event. The other parameters must stay the same.
+    cursor: Option<String>,
+    limit: Limit,
+}
+
+fn position(name: &str, text: Option<&str>, default: Position) -> ApiResult<Position> {
+    text.map_or(Ok(default), values::position)
+        .map_err(|reason| Problem::invalid(format!("{name} is invalid: {reason}")))
+}
+
+/// Compiles a search for the bytes of `text`.
+fn literal(call: &Call, text: &str) -> ApiResult<Regex> {
+    if text.len() > MAX_SEARCH_BYTES {
+        return Err(Problem::invalid(format!("The search text may have at most {MAX_SEARCH_BYTES} bytes")));
+    }
+    call.admin().reserve(SEARCH_MEMORY_BYTES)?;
+    let (pattern, mut builder) =
+        (String::from_iter(text.bytes().map(|byte| format!("\\x{byte:02x}"))), Regex::builder());
+    builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+    builder.configure(Regex::config().utf8_empty(false).hybrid_cache_capacity(SEARCH_MEMORY_BYTES / 2));
+    builder.build(&pattern).map_err(|error| Problem::invalid(format!("The search text is invalid: {error}")))
+}
+
+impl ReadQuery {
+    fn options(&self, call: &Call, from: Position, until: Option<Position>) -> ApiResult<ReadOptions> {
+        let partitions = self.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse());
+        let partitions = partitions.collect::<Result<_, _>>();
+        let pattern = self.contains.as_deref().filter(|text| !text.is_empty()).map(|text| literal(call, text));
+        Ok(ReadOptions {
+            partitions: partitions
+                .map_err(|_| Problem::invalid("partitions is invalid: expected indexes such as 0,3"))?,
+            from: position("from", self.from.as_deref(), from)?,
+            until,
+            is_read_committed: !self.uncommitted,
+            filter: RecordFilter {
+                key: self.key.clone().map(String::into_bytes),
+                pattern: pattern.transpose()?,
+                scope: self.r#in,
+            },
+        })
+    }
+}
+
+/// Records in the order of their timestamps, and in offset order within each partition. A topic with more than 128
+/// partitions is read 128 partitions at a time.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct RecordPage {
+    /// A page ends after about 1 MiB or half a second, so it may be short or empty although more records follow.
+    items: Vec<Record>,
+    /// The `cursor` of the next page, or null if this page is the last.
+    next_cursor: Option<String>,
+    /// The offsets that this page has covered, whether their records matched or not.
+    scanned: u64,
+    /// The offsets that remain in the partitions that have been begun.
+    remaining: u64,
+    /// One sentence for each reason why records are missing.
+    warnings: Vec<String>,
+}
+
+pub(super) fn read(call: &Call, query: ReadQuery, (): ()) -> ApiResult<RecordPage> {
+    if query.sample || query.newest && (query.from.is_some() || query.until.is_some() || query.cursor.is_some()) {
+        return Err(Problem::invalid("A page takes no sample, and newest excludes from, until and cursor"));
+    }
+    let until = position("until", query.until.as_deref(), Position::Latest)?;
+    let (topic, options) = (call.name("topic"), query.options(call, Position::Earliest, Some(until))?);
+    let limits = PageLimits { records: query.limit.0, search_bytes_per_s: call.search_bytes_per_s };
+    let page = match query.newest {
+        true => call.admin().newest_records(topic, options, limits)?,
+        false => call.admin().scan(topic, options, decode_cursor(query.cursor.as_deref())?, limits)?,
+    };
+    let (next_cursor, scanned, remaining) = (page.cursor.as_ref().map(encode_cursor), page.scanned, page.remaining);
+    Ok(RecordPage { items: page.records, next_cursor, scanned, remaining, warnings: page.warnings })
+}
+
+/// The data of an event with the name `records`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct RecordEvent {
+    /// In offset order within each partition.
+    items: Vec<Record>,
+    /// The offsets that were left out since the previous event, because of `sample` or because they were deleted.
+    skipped: u64,
+}
+
+pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
+    if query.newest || query.until.is_some() {
+        return Err(Problem::invalid("A stream takes neither newest nor until"));
+    }
+    let (topic, options) = (call.name("topic"), query.options(call, Position::Latest, None)?);
+    let mut reader = match decode_cursor::<ScanCursor>(call.last_event_id.as_deref().or(query.cursor.as_deref()))? {
+        Some(cursor) => cursor.resume(call.admin(), topic, options)?,
+        None => RecordReader::new(call.admin(), topic, options)?,
+    };
+    let pause = STREAM_PAUSE + STREAM_PAUSE_PER_PARTITION * reader.topic().partitions.len() as u32;
+    let (reserved, mut next_check) = (call.memory.bytes(), now());
+    let poll_bytes = if query.sample { SAMPLE_POLL_BYTES } else { STREAM_POLL_BYTES };
+    // Only a fetch needs Read. Its denial should be the status of the response.
+    let mut first = Some(reader.poll(poll_bytes)?);
+    call.stream(reserved, |stream| {
+        if now() >= next_check {
+            reader.follow_new_partitions()?;
+            next_check = now() + NEW_PARTITION_INTERVAL;
+        }
+        let mut polled = first.take().map_or_else(|| reader.poll(poll_bytes), Ok)?;
+        let mut skipped = polled.deleted.iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
+        if query.sample {
+            let excess = polled.records.len().saturating_sub(MAX_SAMPLE_RECORDS);
+            skipped += reader.skip_backlog(MAX_SAMPLE_LAG) + polled.records.drain(..excess).len() as u64;
+        }
+        if !polled.records.is_empty() || skipped > 0 {
+            let id = (reader.remaining().count() <= MAX_PARTITIONS).then(|| encode_cursor(&ScanCursor::of(&reader)));
+            stream.send("records", id.as_deref(), &RecordEvent { items: polled.records, skipped })?;
+        }
+        Ok(pause)
+    });
+    Ok(())
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewRecords {
+    records: Vec<Record>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct Produced {
+    /// The number of records, all of which are on stable storage on every in-sync replica.
+    records: u64,
+    /// The offset of the last record in each partition, sorted by partition.
+    offsets: Vec<ProducedOffset>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct ProducedOffset {
+    partition: i32,
+    offset: i64,
+}
+
+pub(super) fn produce(call: &Call, _: NoQuery, body: NewRecords) -> ApiResult<Produced> {
+    let mut writer = RecordWriter::new(call.admin(), call.name("topic"), Codec::None)?;
+    writer.write_as_idle(&body.records, &call.access.producers).map_err(|error| match writer.acknowledged() {
+        // Any other error may have followed an attempt that was stored.
+        0 if matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::NotFound) => error,
+        written => error.and(format!("{written} of the records were acknowledged")).with_unknown_outcome(),
+    })?;
+    let offsets = writer
+        .last_offsets()
+        .iter()
+        .map(|(partition, offset)| ProducedOffset { partition: *partition, offset: *offset });
+    Ok(Produced { records: writer.acknowledged(), offsets: offsets.collect() })
+}

@@ -1,0 +1,262 @@
+//! `/metrics` (Prometheus text format) and the `/ready` and `/live` probes.
+//!
+//! Invariant: these pages read the cores' counters directly and never wait for a core, so a stalled core shows up in
+//! them. They share no limit with the admin API, except that on connections.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use engine::io::{Instant, uring};
+use engine::stats::{CoreStats, Gauge, ReplicationStats};
+use tokio::sync::Mutex;
+
+use super::body::header_text;
+use super::origin::is_rebound_scrape;
+use super::{metrics, process};
+use crate::broker::{BrokerConfig, SharedState};
+use crate::config::ConsoleConfig;
+use crate::gateway::login::HttpPeer;
+use crate::http_memory::Charge;
+use crate::limits::CORE_STALL_TIMEOUT;
+use crate::runtime;
+use crate::stats::topics::MetricsOptions;
+
+/// The paths whose status, but not body, is served without authentication.
+const PROBES: [&str; 2] = ["/live", "/ready"];
+const PLAIN: &str = "text/plain; charset=utf-8";
+/// While this many pages `/metrics` are still being sent, scrapes share a page for up to [`MAX_PAGE_AGE`]. That limits
+/// the memory of slow readers, and makes no scrape wait for them.
+const MAX_OWN_PAGES: usize = 4;
+const MAX_PAGE_AGE: Duration = Duration::from_secs(2);
+
+/// A rendered page `/metrics`.
+struct MetricsPage {
+    text: String,
+    rendered_at: Instant,
+    _memory: Charge,
+}
+
+struct SharedPage(Arc<MetricsPage>);
+
+impl AsRef<[u8]> for SharedPage {
+    fn as_ref(&self) -> &[u8] {
+        self.0.text.as_bytes()
+    }
+}
+
+/// Serves all paths outside the console and the admin API.
+pub(super) struct Monitoring {
+    config: Arc<BrokerConfig>,
+    console: ConsoleConfig,
+    process: process::ProcFiles,
+    /// The pages that may still be in use, oldest first. The lock is held while a page is rendered.
+    pages: Mutex<Vec<Weak<MetricsPage>>>,
+}
+
+fn plain(status: StatusCode, text: impl Into<Body>) -> Response {
+    (status, [(CONTENT_TYPE, PLAIN)], text.into()).into_response()
+}
+
+impl Monitoring {
+    pub(super) fn new(config: Arc<BrokerConfig>, console: ConsoleConfig) -> Monitoring {
+        Monitoring { config, console, process: process::ProcFiles::open(), pages: Mutex::default() }
+    }
+
+    pub(super) async fn respond(self: Arc<Self>, request: Parts, peer: &HttpPeer) -> Response {
+        let (security, authorization) = (&self.config.security, header_text(&request.headers, AUTHORIZATION));
+        let (path, query) = (request.uri.path(), request.uri.query().unwrap_or_default());
+        let mut response = match &security.metrics {
+            _ if ![Method::GET, Method::HEAD].contains(&request.method) => {
+                plain(StatusCode::BAD_REQUEST, "expected an HTTP GET request\n")
+            }
+            // The kubelet cannot send a secret with a probe. The body is withheld, because it may describe the cluster.
+            Some(_) if authorization.is_none() && PROBES.contains(&path) => {
+                plain(self.page(path, query).await.status(), "")
+            }
+            Some(guard) if !guard.admits(authorization.unwrap_or_default()) => {
+                let reason = match authorization {
+                    None => "the request has no Authorization header",
+                    Some(_) => "the token or password is wrong",
+                };
+                security.audit.record_auth_failure(uring::wall_clock_ms(), &peer.actor(None), guard.scheme(), reason);
+                let challenge = [(WWW_AUTHENTICATE, format!("{} realm=\"corelog\"", guard.scheme()))];
+                (challenge, plain(StatusCode::UNAUTHORIZED, "authentication required; see --metrics-auth\n"))
+                    .into_response()
+            }
+            None if !PROBES.contains(&path) && is_rebound_scrape(&request, peer, &self.console) => {
+                plain(StatusCode::FORBIDDEN, "unknown host name; allow it with --console-host\n")
+            }
+            _ => self.page(path, query).await,
+        };
+        // Scripts read the response up to the end of the connection.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        response
+    }
+
+    async fn page(self: &Arc<Self>, path: &str, query: &str) -> Response {
+        let (shared, shards) = (&self.config.shared, self.config.node.shards);
+        let probe = |is_healthy: bool, failure: &str| match is_healthy {
+            true => plain(StatusCode::OK, "ok\n"),
+            false => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{failure}\n")),
+        };
+        match path {
+            "/metrics" => self.scrape().await,
+            "/costs" if engine::costs::ARE_COUNTED => plain(StatusCode::OK, engine::costs::report()),
+            "/ready" => match wants_in_sync(query) {
+                None => plain(StatusCode::BAD_REQUEST, "expected /ready or /ready?in-sync=1\n"),
+                Some(_) if !is_ready(shared) => {
+                    probe(false, if shards > 0 { "not accepting produce requests" } else { "no quorum" })
+                }
+                Some(wants_in_sync) => {
+                    let is_checked = wants_in_sync && self.config.node.cluster.is_some();
+                    let problem = is_checked.then(|| sync_problem(&shared.core_stats())).flatten();
+                    probe(problem.is_none(), &problem.unwrap_or_default())
+                }
+            },
+            "/live" => probe(is_live(shared, shards, uring::now()), "a core is stalled or has not started"),
+            _ => plain(StatusCode::NOT_FOUND, "not found; the paths for monitoring are /metrics, /ready and /live\n"),
+        }
+    }
+
+    /// Renders the metrics on a separate thread, since those of a large node would delay the probes.
+    async fn scrape(self: &Arc<Self>) -> Response {
+        let respond =
+            |page| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], Bytes::from_owner(SharedPage(page))).into_response();
+        let (mut pages, monitoring) = (self.pages.lock().await, self.clone());
+        pages.retain(|page| page.strong_count() > 0);
+        let newest = pages.last().filter(|_| pages.len() >= MAX_OWN_PAGES).and_then(Weak::upgrade);
+        if let Some(page) = newest.filter(|page| uring::now().since(page.rendered_at) < MAX_PAGE_AGE) {
+            return respond(page);
+        }
+        let render = move || {
+            let text = render_metrics(&monitoring.config, &monitoring.process);
+            let memory = monitoring.config.shared.http_memory.empty_charge();
+            memory.force_grow(text.len());
+            Arc::new(MetricsPage { text, rendered_at: uring::now(), _memory: memory })
+        };
+        match runtime::on_thread("metrics", render).await {
+            Ok(page) => {
+                pages.push(Arc::downgrade(&page));
+                respond(page)
+            }
+            Err(error) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n")),
+        }
+    }
+}
+
+/// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
+pub(crate) fn metrics_text(config: &BrokerConfig) -> String {
+    render_metrics(config, &process::ProcFiles::open())
+}
+
+fn render_metrics(config: &BrokerConfig, process: &process::ProcFiles) -> String {
+    let (shared, settings, now) = (&config.shared, &config.node.settings, uring::now());
+    let (image, certificates) = (shared.image(), config.security.all_tls());
+    let topics = metrics::topics::TopicSnapshot::new(&shared.topics.lock(), now);
+    let node = metrics::Node {
+        is_ready: is_ready(&config.shared),
+        memory_limit_bytes: config.node.memory_bytes,
+        shards: config.node.shards,
+        cpus: shared.cpus.clone(),
+        now,
+        start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
+        is_clustered: config.node.cluster.is_some(),
+        data_dirs: config.node.data_dirs.clone(),
+        certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
+        settings: settings.clone(),
+        options: MetricsOptions::new(&image.broker_values(settings)),
+        image,
+        topics,
+    };
+    metrics::render(&config.shared.core_stats(), &node, &process.stats())
+}
+
+/// Returns true if clients can connect and produce.
+pub(crate) fn is_ready(shared: &SharedState) -> bool {
+    let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
+    listens && shared.core_stats().iter().all(|core| core.is_unready.get() == 0)
+}
+
+/// Parses the query string of `/ready`. Returns `None` for an unknown one, so that a misspelled `in-sync` cannot pass as
+/// the weaker check.
+fn wants_in_sync(query: &str) -> Option<bool> {
+    match query {
+        "" | "in-sync=0" | "in-sync=false" => Some(false),
+        "in-sync" | "in-sync=1" | "in-sync=true" => Some(true),
+        _ => None,
+    }
+}
+
+/// Returns the reason why it is not yet safe to stop another node of the cluster, or `None` if this node is in sync.
+fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
+    let sum =
+        |gauge: fn(&ReplicationStats) -> &Gauge| cores.iter().map(|core| gauge(&core.replication).get()).sum::<i64>();
+    match sum(|stats| &stats.out_of_sync_replicas) {
+        _ if sum(|stats| &stats.is_in_sync) > 0 => None,
+        _ if sum(|stats| &stats.is_vote_missing) > 0 => {
+            Some("this node has no vote in the controller quorum; its log gives the remedy".to_owned())
+        }
+        0 => Some("this node is fenced or has no contact with the active controller".to_owned()),
+        replicas => Some(format!("replicas that have not joined their ISR yet: {replicas}")),
+    }
+}
+
+/// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
+/// `shards` threads that serve partitions and the one that manages the cluster metadata.
+pub(crate) fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
+    let cores = shared.core_stats();
+    cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
+}
+
+/// Returns the time since a per-core thread last recorded a heartbeat. It records one when it runs its tasks, so a
+/// large age means that it has stalled.
+fn heartbeat_age(core: &CoreStats, now: Instant) -> Duration {
+    now.since(Instant(core.heartbeat_ns.get()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ready_requires_listening_and_accepting_produce() {
+        let (shared, core) = (SharedState::default(), Arc::new(CoreStats::default()));
+        shared.stats.lock().expect("the stats lock is not poisoned").insert(0, core.clone());
+        assert!(!is_ready(&shared), "not ready before listening");
+        shared.listening.store(true, Ordering::Relaxed);
+        assert!(is_ready(&shared));
+        core.is_unready.set(1);
+        assert!(!is_ready(&shared), "not ready with a full disk");
+        core.is_unready.set(0);
+        shared.stopping.store(true, Ordering::Relaxed);
+        assert!(!is_ready(&shared), "not ready during shutdown");
+    }
+
+    #[test]
+    fn live_requires_a_heartbeat_from_every_core() {
+        let (shared, now) = (SharedState::default(), Instant(100_000_000_000));
+        let add = |at: Instant| {
+            let core = Arc::new(CoreStats::default());
+            core.record_heartbeat(at.0);
+            let index = shared.core_stats().len();
+            shared.stats.lock().expect("the stats lock is not poisoned").insert(index, core);
+        };
+        add(now);
+        assert!(!is_live(&shared, 1, now), "the metadata core has not started");
+        add(now);
+        assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + CORE_STALL_TIMEOUT));
+        let after_timeout = now + CORE_STALL_TIMEOUT + Duration::from_nanos(1);
+        assert!(!is_live(&shared, 1, after_timeout), "both cores are stalled");
+        shared.core_stats()[0].record_heartbeat(after_timeout.0);
+        assert!(!is_live(&shared, 1, after_timeout), "one core is stalled");
+        shared.core_stats()[1].record_heartbeat(after_timeout.0);
+        assert!(is_live(&shared, 1, after_timeout));
+    }
+}

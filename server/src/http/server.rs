@@ -1,0 +1,358 @@
+//! Accepts the connections of the HTTP port, and routes their requests.
+//!
+//! A client gets [`READ_TIMEOUT`] for the TLS handshake and for the head of each request, and [`WRITE_TIMEOUT`] to take
+//! each response. At the connection limit, a new connection replaces an old one of the busiest network. Idle or slow
+//! clients therefore cannot block a probe.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get};
+use engine::io::mailbox::ExternalSender;
+use engine::link::eviction::select_eviction_victim;
+use engine::metadata::brokers::{EndpointType, address};
+use engine::node::Message;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tower_service::Service;
+
+use super::api::service::{Api, peer_of};
+use super::assets;
+use super::body::{CONTENT_TYPE_EVENTS, header_text};
+use super::monitoring::Monitoring;
+use super::origin::check_host;
+use super::problem::Problem;
+use crate::broker::BrokerConfig;
+use crate::config::{ConsoleConfig, ConsoleMode, MetricsAddress, Settings};
+use crate::gateway::login::HttpPeer;
+use crate::limits::ACCEPT_PAUSE;
+use crate::runtime;
+use crate::security::tls::Tls;
+
+/// The time for the TLS handshake, and for the head of a request including the idle time before it.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a response, or one event of a stream, may wait for the client.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The largest head of a request. It fits a large OAuth token.
+const MAX_HEAD_BYTES: usize = 32 << 10;
+/// The memory of a connection with TLS and full buffers.
+const CONNECTION_BYTES: usize = 128 << 10;
+/// The range of the connection limit. Within it, connections get a sixteenth of the descriptors, and a quarter of the
+/// HTTP server's memory.
+const MIN_CONNECTIONS: usize = 32;
+const MAX_CONNECTIONS: usize = 512;
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// The headers of every response. The console loads only its own files, and cannot assign text as markup.
+const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
+    (
+        CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (REFERRER_POLICY, "same-origin"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+];
+
+/// Binds the HTTP port, if there is one, and starts to serve it. `cores` reaches the cores once they have started.
+/// Returns the URL of the console, if the node serves it.
+///
+/// # Errors
+/// If an explicitly configured address cannot be bound, or the runtime cannot be started. If the default address is
+/// unavailable, the node runs without the port, since several brokers may share a machine.
+pub fn start(
+    settings: &Settings,
+    config: &Arc<BrokerConfig>,
+    cores: ExternalSender<Message>,
+) -> Result<Option<String>, String> {
+    let Some(listener) = listen(settings.metrics)? else { return Ok(None) };
+    let failed = |error: io::Error| format!("Cannot start the HTTP server: {error}.");
+    let (runtime, bound) = (runtime::handle().map_err(failed)?, listener.local_addr().map_err(failed)?);
+    let _in_runtime = runtime.enter();
+    let listener = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)).map_err(failed)?;
+    let router = router(config, &settings.console, cores);
+    let server =
+        Server { config: config.clone(), bound: bound.ip().to_canonical(), router, connections: Mutex::default() };
+    let scheme = if server.required_tls().is_some() { "https" } else { "http" };
+    tracing::info!("metrics on {scheme}://{bound}/metrics");
+    let url = (settings.console.mode != ConsoleMode::Off && config.node.is_broker()).then(|| server.console_url(bound));
+    runtime.spawn(Arc::new(server).accept(listener));
+    Ok(url)
+}
+
+fn listen(wanted: Option<MetricsAddress>) -> Result<Option<std::net::TcpListener>, String> {
+    let Some(MetricsAddress { address, is_default }) = wanted else { return Ok(None) };
+    #[expect(clippy::disallowed_methods, reason = "the HTTP server has no Io")]
+    let listener = std::net::TcpListener::bind(address);
+    match listener {
+        Ok(listener) => Ok(Some(listener)),
+        Err(error) if is_default => {
+            tracing::warn!(
+                "the console and the metrics are disabled: cannot listen on {address} ({error}); choose another address \
+                 with --metrics"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(format!(
+            "Cannot serve metrics on {address}: {error}. Choose another address with --metrics, or disable \
+             them with --metrics off."
+        )),
+    }
+}
+
+fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, cores: ExternalSender<Message>) -> Router {
+    let monitoring = Arc::new(Monitoring::new(config.clone(), console.clone()));
+    let router = Router::new().fallback(move |request: Request| {
+        let (monitoring, (head, _)) = (monitoring.clone(), request.into_parts());
+        async move {
+            let peer = peer_of(&head);
+            monitoring.respond(head, &peer).await
+        }
+    });
+    let disabled = match console.mode {
+        ConsoleMode::Off => Some("This node was started with --console off."),
+        _ if !config.node.is_broker() => Some("A dedicated controller has no console. Open that of any broker."),
+        _ => None,
+    };
+    if let Some(detail) = disabled {
+        let respond = any(move || async move { Problem::new(StatusCode::NOT_FOUND, "Console disabled", detail) });
+        return router.route("/", respond.clone()).route("/api/{*rest}", respond);
+    }
+    let settings = Arc::new(console.clone());
+    let files = get(move |request: Request| {
+        let (head, _) = request.into_parts();
+        let path = head.uri.path().strip_prefix("/console/").unwrap_or("index.html");
+        let missing = || Problem::new(StatusCode::NOT_FOUND, "Not found", "The console has no such file.");
+        let file = check_host(&head, &peer_of(&head), &settings)
+            .and_then(|()| assets::respond(path, &head.headers).ok_or_else(missing));
+        std::future::ready(file.into_response())
+    });
+    let router = router.route("/", files.clone()).route("/console/{*path}", files);
+    Api::start(config.clone(), console.clone(), cores).add_routes(router)
+}
+
+/// An open connection.
+struct OpenConnection {
+    address: IpAddr,
+    /// True from the beginning of a response until the next request, unless the response is a stream of events.
+    is_idle: AtomicBool,
+    is_evicted: AtomicBool,
+    evicted: Notify,
+}
+
+struct Server {
+    config: Arc<BrokerConfig>,
+    bound: IpAddr,
+    router: Router,
+    /// In the order in which they were accepted.
+    connections: Mutex<BTreeMap<u64, Arc<OpenConnection>>>,
+}
+
+impl Server {
+    /// Returns the TLS state of the port, if it accepts no plaintext.
+    fn required_tls(&self) -> Option<&Tls> {
+        self.config.security.metrics.as_ref()?.tls.as_ref()
+    }
+
+    /// Returns the TLS state for a client that begins a handshake. A login may need TLS where the metrics do not, so the
+    /// port borrows the certificate of a client listener if it has none.
+    fn tls(&self) -> Option<&Tls> {
+        let mut listeners =
+            self.config.security.listeners.iter().filter(|it| it.config.endpoint_type == EndpointType::Broker);
+        self.required_tls().or_else(|| listeners.find_map(|listener| listener.tls.as_ref()))
+    }
+
+    fn console_url(&self, bound: SocketAddr) -> String {
+        let listeners = &self.config.security.listeners;
+        let needs_certificates = listeners.iter().all(|listener| listener.requires_certificate());
+        let has_tls =
+            self.required_tls().is_some() || self.tls().is_some() && (needs_certificates || !self.bound.is_loopback());
+        // A certificate is valid for the advertised name, and an unspecified address is no use in a URL.
+        let needs_name = self.bound.is_unspecified() || has_tls && !self.bound.is_loopback();
+        let named = listeners.iter().find(|listener| has_tls && listener.tls.is_some()).or(listeners.first());
+        let authority = match named.filter(|_| needs_name) {
+            Some(listener) => address(&listener.config.advertised.host, bound.port()),
+            None => bound.to_string(),
+        };
+        format!("{}://{authority}/", if has_tls { "https" } else { "http" })
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let by_descriptors = self.config.node.descriptors.map_or(usize::MAX, |all| all / 16);
+        let by_memory = self.config.shared.http_memory.limit() / 4 / CONNECTION_BYTES;
+        let slots = Arc::new(Semaphore::new(by_descriptors.min(by_memory).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS)));
+        for number in 0.. {
+            let Ok((stream, address)) = listener.accept().await else {
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            if slots.available_permits() == 0 {
+                self.evict();
+            }
+            let slot = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let (is_idle, is_evicted, evicted) = Default::default();
+            let connection = Arc::new(OpenConnection { address: address.ip(), is_idle, is_evicted, evicted });
+            self.connections().insert(number, connection.clone());
+            let server = self.clone();
+            tokio::spawn(async move {
+                let memory = server.config.shared.http_memory.empty_charge();
+                memory.force_grow(CONNECTION_BYTES);
+                // An error affects only this client.
+                let serve = async { drop(server.serve(stream, address, &connection).await) };
+                futures_lite::future::or(connection.evicted.notified(), serve).await;
+                drop(slot);
+                server.connections().remove(&number);
+            });
+        }
+    }
+
+    /// Closes the oldest connection of the network that has the most. One that has been served and is idle goes
+    /// first. A new one is not preferred, since it may be a probe.
+    fn evict(&self) {
+        let connections = self.connections();
+        let mut candidates = Vec::from_iter(connections.values().filter(|it| !it.is_evicted.load(Ordering::Relaxed)));
+        candidates.sort_by_cached_key(|it| !it.is_idle.load(Ordering::Relaxed));
+        if let Some(victim) = select_eviction_victim(candidates.iter().map(|it| it.address)).map(|at| candidates[at]) {
+            victim.is_evicted.store(true, Ordering::Relaxed);
+            victim.evicted.notify_one();
+        }
+    }
+
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<OpenConnection>>> {
+        self.connections.lock().expect("the connection list lock is not poisoned")
+    }
+
+    async fn serve(&self, stream: TcpStream, address: SocketAddr, connection: &Arc<OpenConnection>) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        let (address, local, bound) = (canonical(address), canonical(stream.local_addr()?), self.bound);
+        let mut peer = HttpPeer { address, local, bound, has_tls: false, certified: BTreeMap::new() };
+        let stream = timeout(READ_TIMEOUT, self.secure(stream, &mut peer)).await??;
+        let (peer, router, connection) = (Arc::new(peer), self.router.clone(), connection.clone());
+        let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(peer.clone());
+            let (response, connection) = (router.clone().call(request.map(Body::new)), connection.clone());
+            async move {
+                connection.is_idle.store(false, Ordering::Relaxed);
+                let Ok(response) = response.await;
+                let is_stream = header_text(response.headers(), CONTENT_TYPE) == Some(CONTENT_TYPE_EVENTS);
+                connection.is_idle.store(!is_stream, Ordering::Relaxed);
+                Ok::<_, Infallible>(with_security_headers(response))
+            }
+        });
+        let mut http = http1::Builder::new();
+        http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
+        // Queued buffers keep their charges until they are written. `nc` closes its direction after the request.
+        http.writev(true).half_close(true).title_case_headers(true);
+        http.serve_connection(TokioIo::new(TimedStream { stream, deadline: None }), service)
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// Performs the TLS handshake, if the port requires one or the client begins one.
+    async fn secure(&self, stream: TcpStream, peer: &mut HttpPeer) -> io::Result<Box<dyn ByteStream>> {
+        let (security, mut first) = (&self.config.security, [0]);
+        let Some(tls) = self.tls() else { return Ok(Box::new(stream)) };
+        if self.required_tls().is_none() && (stream.peek(&mut first).await? == 0 || first != [TLS_HANDSHAKE]) {
+            return Ok(Box::new(stream));
+        }
+        let listeners = security.listeners.iter().filter(|it| it.config.endpoint_type == EndpointType::Broker);
+        let verifiers = Vec::from_iter(listeners.filter_map(|listener| listener.tls.as_ref()?.client_verifier()));
+        let stream = TlsAcceptor::from(tls.config_without_verification(&verifiers)).accept(stream).await?;
+        peer.has_tls = true;
+        peer.verify(security, stream.get_ref().1.peer_certificates().unwrap_or_default());
+        Ok(Box::new(stream))
+    }
+}
+
+fn with_security_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.extend(SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A stream that fails if a write has had to wait, and no flush has completed within [`WRITE_TIMEOUT`]. hyper flushes
+/// only after it has written everything, so a client cannot extend the time by reading slowly.
+struct TimedStream {
+    stream: Box<dyn ByteStream>,
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl TimedStream {
+    fn timed<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match result {
+            Poll::Pending => {
+                let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+                deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+            }
+            ready => ready,
+        }
+    }
+}
+
+impl AsyncRead for TimedStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for TimedStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.timed(cx, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.timed(cx, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        if result.is_ready() {
+            self.deadline = None;
+        }
+        self.timed(cx, result)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.timed(cx, result)
+    }
+}

@@ -32,6 +32,7 @@ pub(crate) struct Client {
     sent: i32,
     /// The partition to produce to and consume from.
     pub(crate) partition: i32,
+    pub(crate) client_id: &'static str,
 }
 
 impl Client {
@@ -40,13 +41,13 @@ impl Client {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
-        Ok(Client { stream, arrived: BytesMut::new(), sent: 0, partition: 0 })
+        Ok(Client { stream, arrived: BytesMut::new(), sent: 0, partition: 0, client_id: "test" })
     }
 
     /// Encodes a request with the next correlation id.
     pub(crate) fn frame<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Vec<u8> {
         self.sent += 1;
-        request_frame(version, self.sent, Some("test"), request).expect("the request encodes").concat()
+        request_frame(version, self.sent, Some(self.client_id), request).expect("the request encodes").concat()
     }
 
     pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {

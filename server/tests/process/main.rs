@@ -21,6 +21,7 @@ mod few_descriptors;
 mod first_checkpoint;
 mod groups;
 mod host;
+mod http_api;
 mod kafka_configs;
 mod large_batches;
 mod large_machines;

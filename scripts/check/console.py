@@ -1,0 +1,645 @@
+"""Checks the web console in Chromium. Run it through console.sh."""
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from confluent_kafka import Consumer, Producer
+from playwright.sync_api import expect
+
+from web_lab import AUTHORIZER, PORT, ROOT, TIMEOUT_S, Api, Broker, check_no_panic, chromium, new_context, quote, wait_until
+
+CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
+PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
+# Attacks the page, a URL and a shell. The directory of the commands must stay empty.
+HOSTILE = """-<img id=injected src=x onerror="window.injected=1">'$(touch injected)'`touch injected` /../?#%41"""
+HOSTILE_VALUES = [HOSTILE, "</td><script id=injected>window.injected=1</script>", "<svg id=injected onload=window.injected=1>"]
+# A terminal escape sequence and a right-to-left override, and the way in which the console must show them.
+HIDDEN, HIDDEN_AS_SHOWN = "a\x1b[2Jb\u202ec", r"a\u{1b}[2Jb\u{202e}c"
+ORDERS = 300
+
+BRIGHTNESS = """element => ['color', 'backgroundColor'].map(property => {
+  const canvas = new OffscreenCanvas(1, 1).getContext('2d');
+  canvas.fillStyle = getComputedStyle(element)[property];
+  canvas.fillRect(0, 0, 1, 1);
+  return canvas.getImageData(0, 0, 1, 1).data.slice(0, 3).reduce((sum, part) => sum + part) / 765;
+})"""
+
+
+class Console:
+    """One browser tab, which records its errors."""
+
+    def __init__(self, browser, api, options, environment):
+        self.api, self.keep, self.environment, self.errors = api, options.keep, environment, []
+        self.page = new_context(browser, options.files, color_scheme="light").new_page()
+        self.main, self.dialog = self.page.get_by_role("main"), self.page.get_by_role("dialog")
+        self.page.on("console", self.on_message)
+        self.page.on("pageerror", lambda error: self.errors.append(f"page error: {error}"))
+        self.page.on("dialog", lambda alert: (self.errors.append(f"alert: {alert.message}"), alert.dismiss()))
+        self.page.on("request", self.on_request)
+
+    def on_message(self, message):
+        if message.type in ("error", "warning"):
+            self.errors.append(f"{message.text} at {message.location['url']}")
+
+    def on_request(self, request):
+        if not request.url.removeprefix("blob:").startswith(self.api.origin):
+            self.errors.append(f"request to another origin: {request.url}")
+
+    def run(self, *steps):
+        for step in steps:
+            began = time.monotonic()
+            try:
+                step(self)
+                self.check_not_injected()
+                assert not self.errors, "errors in the browser"
+            except Exception:
+                print(f"{step.__name__} failed at {self.page.url}", *self.errors, self.page.inner_text("body"), sep="\n")
+                self.screenshot("failure")
+                raise
+            print(f"ok {step.__name__} ({time.monotonic() - began:.1f} s)")
+        self.page.context.close()
+
+    def check_not_injected(self):
+        assert self.page.evaluate("!window.injected && !document.getElementById('injected')"), "text has become markup"
+
+    @contextlib.contextmanager
+    def failing_request(self, status, path):
+        """Expects the line that Chromium logs for a failed request, exactly once."""
+        pattern = f"Failed to load resource: .* status of {status} .* at {self.api.origin}/api/v1{re.escape(path)}"
+        find = lambda: next((error for error in self.errors if re.fullmatch(pattern, error)), None)
+        yield
+        self.errors.remove(wait_until(f"status {status} of {path}", lambda: self.page.wait_for_timeout(1) or find()))
+
+    def screenshot(self, name):
+        if self.keep:
+            self.page.screenshot(path=self.keep / f"{name}.png", full_page=not self.dialog.count())
+
+    def open(self, route):
+        self.page.goto(f"{self.api.origin}/#{route}")
+
+    def go_to(self, section, *links):
+        self.page.get_by_role("navigation", name="Main").get_by_role("link", name=section).click()
+        self.expect_title(section)
+        for name in links:
+            self.main.get_by_role("link", name=name, exact=True).first.click()
+
+    def expect_title(self, title):
+        expect(self.page.get_by_role("heading", level=1)).to_have_text(title)
+
+    def scope(self):
+        return self.dialog if self.dialog.count() else self.main
+
+    def button(self, name):
+        return self.scope().get_by_role("button", name=name, exact=True)
+
+    def start(self, action, within=None):
+        """Opens the dialog of an action."""
+        (within or self.main).get_by_role("button", name=action, exact=True).click()
+        expect(self.dialog).to_be_visible()
+
+    def finish(self, action):
+        self.button(action).click()
+        expect(self.dialog).to_be_hidden()
+
+    def fill(self, fields):
+        for label, value in fields.items():
+            self.scope().get_by_label(label, exact=True).fill(value)
+
+    def select(self, label, option):
+        self.scope().get_by_label(label, exact=True).select_option(label=option)
+
+    def rows(self, table):
+        return self.page.get_by_role("table", name=table, exact=True).locator("tbody tr")
+
+    def column(self, table, title):
+        """Returns the cells under a column heading."""
+        headings = self.page.get_by_role("table", name=table, exact=True).get_by_role("columnheader")
+        expect(headings.first).to_be_visible()
+        return self.rows(table).locator(f"td:nth-child({headings.all_text_contents().index(title) + 1})")
+
+    def stat(self, label):
+        return self.main.get_by_role("term").filter(has_text=re.compile(f"^{label}$")).locator("+ dd")
+
+    def run_command(self, dry_run=True, stdin=""):
+        """Runs the last command on the page or in the dialog in a shell, and returns its output."""
+        line = self.scope().get_by_role("button", name="Copy command").last.locator("..").get_by_role("code").text_content()
+        assert re.match(r"corelog |printf .* \| corelog ", line), line
+        function = f'corelog() {{ "$BROKER" "${{@:1:2}}" {"--dry-run" if dry_run else ""} "${{@:3}}"; }}'
+        with tempfile.TemporaryDirectory() as folder:
+            environment = {**os.environ, "XDG_CONFIG_HOME": folder, **self.environment}
+            done = subprocess.run(["bash", "-c", f"{function}; {line}"], cwd=folder, env=environment, input=stdin, text=True,
+                                  capture_output=True, timeout=TIMEOUT_S)
+            assert not os.listdir(folder), f"the shell has executed a part of a name in: {line}"
+        # `corelog explain` exits with status 3 if it finds a problem.
+        assert done.returncode == 0 or done.returncode == 3 and line.startswith("corelog explain"), f"{line}\n{done}"
+        return done.stdout
+
+    def tab_to(self, target):
+        expect(target).to_be_visible()
+        for _ in range(60):
+            if target.evaluate("it => it === document.activeElement"):
+                is_marked = "it => { const style = getComputedStyle(it); return style.outlineStyle + style.boxShadow !== 'nonenone' }"
+                assert target.evaluate(is_marked), f"the focus on {target} is invisible"
+                return
+            self.page.keyboard.press("Tab")
+        raise AssertionError(f"the Tab key does not reach {target}")
+
+    def view_in_both_themes(self, name):
+        """Checks the colors of the current page, once it has loaded, under both settings of the system."""
+        expect(self.page.locator("[aria-busy=true]")).to_have_count(0)
+        for theme in "dark", "light":
+            self.page.emulate_media(color_scheme=theme)
+            self.expect_theme(theme)
+            self.screenshot(f"{name}-{theme}")
+
+    def expect_theme(self, theme):
+        expect(self.page.get_by_label(f"Switch to the {'light' if theme == 'dark' else 'dark'} theme")).to_be_attached()
+        text, background = self.page.locator("body").evaluate(BRIGHTNESS)
+        assert (text - background) * (1 if theme == "dark" else -1) > 0.6, f"{theme}: text {text}, background {background}"
+
+
+def produce(topic, records):
+    """Writes records, which are keyword arguments of Producer.produce."""
+    producer, errors = Producer(CLIENT), []
+    for record in records:
+        producer.produce(topic, **record, on_delivery=lambda error, _: error and errors.append(error))
+    assert producer.flush(TIMEOUT_S) == 0 and not errors, errors
+
+
+def orders(numbers):
+    return [{"key": f"order-{number}", "value": json.dumps({"order": number, "item": f"item-{number}."})} for number in numbers]
+
+
+def consumer_of(topic, group, client_id):
+    settings = {"group.id": group, "client.id": client_id, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+    consumer = Consumer({**CLIENT, **settings})
+    consumer.subscribe([topic])
+    return contextlib.closing(consumer)
+
+
+def consume(consumer, count):
+    """Reads and commits `count` records, and returns them."""
+    messages = consumer.consume(count, TIMEOUT_S)
+    assert len(messages) == count and not any(message.error() for message in messages), f"got {len(messages)} of {count} records"
+    consumer.commit(asynchronous=False)
+    return messages
+
+
+def cluster(*arguments):
+    subprocess.run([ROOT / "scripts/cluster.sh", *map(str, arguments)], check=True)
+
+
+def empty_cluster(ui):
+    ui.open("/")
+    expect(ui.stat("Nodes up")).to_have_text("3 of 3")
+    expect(ui.main).to_contain_text("There are no topics yet")
+    ui.view_in_both_themes("empty")
+    ui.run_command()
+    ui.go_to("Groups")
+    expect(ui.main).to_contain_text("No groups")
+    ui.go_to("ACLs")
+    expect(ui.main).to_contain_text("ACLs are not enabled")
+
+
+def create_topic(ui):
+    ui.go_to("Topics")
+    ui.start("Create topic")
+    ui.button("Add config").click()
+    expect(ui.dialog.get_by_label("Config name 1")).to_be_focused()
+    ui.fill({"Name": "orders", "Partitions": "3", "Replicas": "3", "Config name 1": "retention.ms", "Config value 1": "3d"})
+    assert "orders" in ui.run_command()
+    ui.view_in_both_themes("create-topic")
+    ui.finish("Create")
+    ui.expect_title("orders")
+    expect(ui.column("Partitions", "State")).to_have_text(["Healthy"] * 3)
+    expect(ui.stat("Replicas")).to_have_text("3")
+    expect(ui.rows("Settings").filter(has_text="retention.ms")).to_contain_text("259200000")
+
+    ui.go_to("Topics")
+    ui.start("Create topic")
+    ui.fill({"Name": "orders"})
+    with ui.failing_request(409, "/topics"):
+        ui.button("Create").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("Already exists")
+    ui.finish("Cancel")
+
+
+def produce_record(ui):
+    ui.go_to("Topics", "orders", "Records")
+    expect(ui.main).to_contain_text("No records")
+    ui.start("Produce")
+    ui.button("Add header").click()
+    expect(ui.dialog.get_by_label("Header name 1")).to_be_focused()
+    ui.fill({"Key": "first", "Value": "it's typed", "Header name 1": "source", "Header value 1": "the console"})
+    ui.run_command(dry_run=False)
+    ui.finish("Produce")
+    expect(ui.column("Records", "Value")).to_have_text(["it's typed"] * 2)
+    with consumer_of("orders", "billing", "billing-1") as consumer:
+        records = [(message.key(), message.value(), message.headers()) for message in consume(consumer, 2)]
+    assert records == [(b"first", b"it's typed", [("source", b"the console")])] * 2, records
+
+
+def search_and_export(ui):
+    produce("orders", orders(range(ORDERS - 3)))
+    searches = [("Value", "item-17.", ["order-17"]), ("Exact key", "order-2", ["order-2"]), ("Headers", "the console", ["first"] * 2),
+                ("Key", "order-28", ["order-28", *(f"order-28{digit}" for digit in range(10))])]
+    for scope, text, keys in searches:
+        ui.fill({"Search for": text})
+        ui.select("In", scope)
+        ui.button("Search").click()
+        expect(ui.main).to_contain_text(f"{ORDERS - 1} offsets searched")
+        wait_until(f"the keys {keys}", lambda: sorted(ui.column("Records", "Key").all_text_contents()) == keys)
+        printed = [json.loads(line) for line in ui.run_command(dry_run=False).splitlines()]
+        assert sorted(record["key"] for record in printed) == keys, printed
+    with ui.page.expect_download() as download:
+        ui.button("Export").click()
+    exported = [json.loads(line) for line in download.value.path().read_text().splitlines()]
+    assert exported == sorted(printed, key=lambda record: (record["partition"], record["offset"])), (exported, printed)
+
+    ui.fill({"Search for": "absent"})
+    ui.button("Search").click()
+    expect(ui.main).to_contain_text("No record matches")
+    ui.fill({"Search for": ""})
+    ui.select("Start at", "Offset")
+    ui.fill({"Offset": "7", "Partitions": "1"})
+    ui.button("Read").click()
+    expect(ui.column("Records", "Offset").first).to_have_text("7")
+    expect(ui.column("Records", "Partition")).to_have_text(["1"] * 50)
+
+
+def live_tail(ui):
+    ui.go_to("Topics", "orders", "Records")
+    ui.button("Live tail").click()
+    expect(ui.main.get_by_text("Live", exact=True)).to_be_visible()
+    produce("orders", [{"key": "late", "value": "arrives live"}])
+    expect(ui.column("Records", "Value")).to_have_text(["arrives live"])
+    ui.button("Stop live tail").click()
+
+
+def lag_rises_and_falls(ui):
+    with consumer_of("orders", "billing", "billing-1") as consumer:
+        consume(consumer, ORDERS - 2)
+        ui.go_to("Groups", "billing")
+        expect(ui.stat("Lag")).to_have_text("0")
+        expect(ui.column("Members", "Client id")).to_have_text(["billing-1"])
+        produce("orders", orders(range(ORDERS, 2 * ORDERS)))
+        expect(ui.stat("Lag")).to_have_text(str(ORDERS))
+        expect(ui.main.get_by_role("figure").filter(has_text="Lag in records")).to_contain_text(f"Lag in records {ORDERS}")
+        consume(consumer, ORDERS)
+        expect(ui.stat("Lag")).to_have_text("0")
+
+        ui.start("Reset offsets")
+        ui.button("Preview").click()
+        expect(ui.dialog.get_by_role("region", name="Preview").get_by_role("status")).to_contain_text("running consumers")
+        expect(ui.button("Apply")).to_be_disabled()
+        ui.finish("Cancel")
+
+
+def reset_offsets(ui):
+    wait_until("the consumer to leave", lambda: ui.api.get("/groups/billing")["members"] == 0)
+    ui.start("Reset offsets")
+    ui.select("Reset to", "Shift")
+    ui.fill({"Shift": "-10"})
+    expect(ui.button("Apply")).to_be_disabled()
+    ui.button("Preview").click()
+    expect(ui.column("New offsets", "Effect")).to_have_text(["Rereads 10"] * 3)
+    planned = ui.column("New offsets", "New").all_text_contents()
+    printed = ui.run_command()
+    assert all(offset in printed.split() for offset in planned), (planned, printed)
+    assert ui.api.get("/groups/billing")["lag"] == 0, "the preview has changed the offsets"
+    ui.view_in_both_themes("reset-offsets")
+    ui.finish("Apply")
+    expect(ui.stat("Lag")).to_have_text("30")
+    expect(ui.column("Offsets", "Committed")).to_have_text(planned)
+
+
+def hostile_text(ui):
+    ui.api.call("POST", "/topics", {"name": "hostile", "partitions": 1, "replicas": 3})
+    values = [*HOSTILE_VALUES, HIDDEN]
+    produce("hostile", [{"key": value, "value": value, "headers": [(value, value)]} for value in values] + [{"value": b"\xff\x00"}])
+    ui.go_to("Topics", "hostile", "Records")
+    shown = [*HOSTILE_VALUES, HIDDEN_AS_SHOWN]
+    expect(ui.column("Records", "Value")).to_have_text(["hex ff 00", *reversed(shown)])
+    expect(ui.column("Records", "Key")).to_have_text(["null", *reversed(shown)])
+    ui.screenshot("hostile-records")
+    for offset, (value, text) in enumerate(zip(values, shown)):
+        ui.start(f"Show the record at offset {offset} of partition 0")
+        for part in "Key", "Value":
+            expect(ui.dialog.get_by_role("region", name=part)).to_contain_text(text)
+        expect(ui.rows("Headers").get_by_role("cell")).to_have_text([text, text])
+        ui.check_not_injected()
+        ui.button("Resend").click()
+        expect(ui.dialog).to_contain_text("Resend the record")
+        ui.run_command(dry_run=False)
+        copy = ui.api.get("/topics/hostile/records?from=-1")["items"][0]
+        assert (copy["key"], copy["value"], copy["headers"]) == (value, value, [{"key": value, "value": value}]), copy
+        assert copy["offset"] > len(values), copy
+        ui.finish("Cancel")
+
+    with consumer_of("hostile", HOSTILE, HOSTILE) as consumer:
+        consume(consumer, 1)
+        ui.go_to("Clients")
+        expect(ui.main.get_by_text(HOSTILE, exact=True).first).to_be_visible()
+        ui.check_not_injected()
+        ui.go_to("Groups", HOSTILE)
+        ui.expect_title(HOSTILE)
+        expect(ui.column("Members", "Client id")).to_have_text([HOSTILE])
+        ui.check_not_injected()
+    wait_until("the consumer to leave", lambda: ui.api.get(f"/groups/{quote(HOSTILE)}")["members"] == 0)
+    ui.page.reload()
+    ui.start("Delete")
+    assert HOSTILE in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.column("Groups", "Group")).to_have_text(["billing"])
+
+
+def keyboard_only(ui):
+    """Creates a topic, produces a record and finds the topic again, without the mouse."""
+    keyboard, link = ui.page.keyboard, lambda name: ui.page.get_by_role("link", name=name, exact=True).first
+
+    def activate(target):
+        ui.tab_to(target)
+        keyboard.press("Enter")
+
+    ui.open("/")
+    ui.page.reload()
+    activate(link("Topics"))
+    activate(ui.button("Create topic"))
+    expect(ui.dialog.get_by_label("Name")).to_be_focused()
+    keyboard.press("Escape")
+    expect(ui.main.get_by_role("button", name="Create topic")).to_be_focused()
+    keyboard.press("Enter")
+    expect(ui.dialog.get_by_label("Name")).to_be_focused()
+    keyboard.type("typed\n")
+    ui.expect_title("typed")
+    activate(link("Records"))
+    activate(ui.button("Produce"))
+    expect(ui.dialog.get_by_label("Key")).to_be_focused()
+    keyboard.press("Tab")
+    keyboard.type("no mouse")
+    activate(ui.button("Produce"))
+    expect(ui.dialog).to_be_hidden()
+    activate(ui.main.get_by_role("button", name="Show the record at offset 0"))
+    expect(ui.dialog.get_by_role("region", name="Value")).to_contain_text("no mouse")
+    keyboard.press("Escape")
+    expect(ui.main.get_by_role("button", name="Show the record at offset 0")).to_be_focused()
+    activate(ui.main.get_by_role("link", name="Topics"))
+    ui.expect_title("Topics")
+    keyboard.type("/typ")
+    expect(ui.column("Topics", "Topic")).to_have_text(["typed"])
+
+
+def alter_and_delete_topic(ui):
+    ui.go_to("Topics", "typed")
+    ui.start("Alter")
+    ui.button("Add config").click()
+    expect(ui.dialog.get_by_label("Config name 1")).to_be_focused()
+    ui.fill({"Partitions": "5", "Config name 1": "retention.ms", "Config value 1": "1h"})
+    ui.button("Preview").click()
+    expect(ui.column("Changes", "Setting")).to_have_text(["partitions", "retention.ms"])
+    expect(ui.dialog).to_contain_text("This can delete records")
+    assert "retention.ms" in ui.run_command()
+    ui.finish("Apply")
+    expect(ui.rows("Partitions")).to_have_count(5)
+    expect(ui.rows("Settings").filter(has_text="retention.ms")).to_contain_text("3600000")
+
+    ui.start("Delete")
+    expect(ui.button("Delete")).to_be_disabled()
+    ui.fill({"Type the name of the topic to confirm": "typed"})
+    assert "typed" in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.column("Topics", "Topic")).to_have_text(["hostile", "orders"])
+
+
+def every_page_in_both_themes(ui):
+    pages = {
+        "overview": ("/", "Worst lag", "billing"),
+        "nodes": ("/nodes", "Nodes", "Node 2"),
+        "node": ("/nodes/1", "Directories", "data0"),
+        "topics": ("/topics", "Topics", "orders"),
+        "topic": ("/topics/orders", "Placement", "Node 2"),
+        "records": ("/topics/orders/records", "Records", "order-5"),
+        "groups": ("/groups", "Groups", "billing"),
+        "group": ("/groups/billing", "Offsets", "orders"),
+        "clients": ("/clients", "Clients", "checkout"),
+    }
+    connected = Producer({**CLIENT, "client.id": "checkout"})
+    connected.list_topics(timeout=TIMEOUT_S)
+    for name, (route, table, text) in pages.items():
+        ui.open(route)
+        expect(ui.page.get_by_role("table", name=table, exact=True)).to_contain_text(text)
+        ui.view_in_both_themes(name)
+    ui.page.get_by_role("button", name="Switch to the dark theme").click()
+    ui.expect_theme("dark")
+    ui.page.reload()
+    ui.expect_theme("dark")
+    ui.page.get_by_role("button", name="Switch to the light theme").click()
+    ui.expect_theme("light")
+
+
+def drain_and_undrain(ui):
+    ui.go_to("Nodes", "Node 1")
+    expect(ui.stat("Leaders")).to_have_text(re.compile("^[1-9]"))
+    ui.start("Drain")
+    expect(ui.dialog.get_by_role("region", name="Preview")).to_contain_text("Leader changes")
+    ui.run_command()
+    ui.finish("Drain")
+    expect(ui.main.get_by_role("region", name="Operations")).to_contain_text(re.compile(r"Drain of node 1\s*Done"))
+    expect(ui.stat("Leaders")).to_have_text("0")
+    expect(ui.main.get_by_role("link", name="Drained")).to_be_visible()
+    ui.view_in_both_themes("drained")
+    ui.start("Undrain")
+    ui.run_command()
+    ui.finish("Undrain")
+    expect(ui.main.get_by_text("Up", exact=True)).to_be_visible()
+    assert not ui.api.get("/nodes/1")["is_drained"]
+
+
+def preview_operations(ui):
+    ui.go_to("Nodes")
+    ui.start("Rebalance")
+    ui.fill({"Throttle in MiB/s": "5"})
+    expect(ui.dialog.locator("[aria-busy=true]")).to_have_count(0)
+    ui.button("Preview").click()
+    expect(ui.dialog.get_by_role("region", name="Preview")).to_contain_text("Partitions to move")
+    ui.run_command()
+    ui.finish("Cancel")
+    ui.go_to("Topics", "orders")
+    ui.start("Change replicas")
+    ui.fill({"Replicas": "2"})
+    ui.button("Preview").click()
+    expect(ui.dialog.get_by_role("region", name="Preview")).to_contain_text(re.compile(r"Partitions to move\s*3"))
+    ui.run_command()
+    ui.finish("Cancel")
+    assert ui.api.get("/topics/orders")["replicas"] == 3, "the preview has changed the topic"
+
+
+def kill_node_and_explain(ui):
+    # The loss of the controller would also fail some requests, and each would be an error in the browser.
+    victim = 1 if ui.api.get("/cluster")["controller"] == 2 else 2
+    # An explanation would observe the lagging group for six seconds.
+    ui.api.call("DELETE", "/groups/billing")
+    ui.go_to("Overview")
+    expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
+    cluster("kill", victim)
+    expect(ui.stat("Nodes up")).to_have_text("2 of 3")
+    state = ui.rows("Disks").filter(has_text=f"Node {victim}").get_by_role("link", name=re.compile("Down|Fenced"))
+    expect(state).to_be_visible()
+    ui.view_in_both_themes("node-down")
+    state.click()
+    ui.expect_title(f"Node {victim}")
+    finding = ui.main.get_by_role("article").first
+    expect(finding.get_by_role("heading", level=2)).to_contain_text(re.compile(rf"(node|broker) {victim}\b", re.I))
+    expect(finding).to_contain_text("Next step")
+    ui.view_in_both_themes("explain")
+    assert re.search(rf"(node|broker) {victim}\b", ui.run_command(dry_run=False), re.I)
+    ui.go_to("Topics")
+    ui.rows("Topics").filter(has_text="orders").get_by_role("link", name="3 under-replicated").click()
+    ui.expect_title("Topic orders")
+    expect(ui.main.get_by_role("article").first).to_contain_text(re.compile(rf"(node|broker) {victim}\b", re.I))
+
+
+def check_cluster(browser, options):
+    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
+        settings = "group.initial.rebalance.delay.ms=0;offsets.topic.num.partitions=3"
+        os.environ.update(CLUSTER_DIR=folder, CLUSTER_FLAGS="--memory 256MiB --journal 64MiB", CLUSTER_SET=settings)
+        try:
+            cluster("start", 3)
+            Console(browser, Api(PORT + 2), options, {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"]}).run(
+                empty_cluster, create_topic, produce_record, search_and_export, live_tail, lag_rises_and_falls, reset_offsets,
+                hostile_text, keyboard_only, alter_and_delete_topic, every_page_in_both_themes, drain_and_undrain,
+                preview_operations, kill_node_and_explain,
+            )
+        finally:
+            try:
+                for log in Path(folder).glob("*/log"):
+                    check_no_panic(log)
+            finally:
+                cluster("wipe")
+
+
+def log_in(ui, user, password=None):
+    ui.expect_title("Log in to Corelog")
+    ui.fill({"User name": user, "Password": password or PASSWORDS[user]})
+    ui.button("Log in").click()
+
+
+def log_out(ui):
+    ui.page.get_by_role("button", name="Log out").click()
+    ui.expect_title("Log in to Corelog")
+    assert not ui.page.context.cookies(), "the session cookie remains"
+
+
+def wrong_password(ui):
+    ui.open("/users")
+    with ui.failing_request(401, "/session"):
+        log_in(ui, "admin", "wrong")
+    expect(ui.main.get_by_role("alert")).to_contain_text("Login failed")
+    ui.view_in_both_themes("login")
+
+
+def manage_users(ui):
+    log_in(ui, "admin")
+    expect(ui.column("Users", "User")).to_have_text(["admin"])
+    assert ui.page.evaluate("document.cookie") == "" and ui.page.context.cookies(), "a script can read the session cookie"
+    ui.page.reload()
+    for name, password in ("ada", PASSWORDS["ada"]), ("temporary", "Temporary-Secret-3"):
+        ui.start("Create user")
+        ui.fill({"Name": name, "Password": password})
+        expect(ui.dialog.get_by_role("code")).not_to_contain_text(password)
+        assert name in ui.run_command(stdin=f"{password}\n")
+        ui.finish("Create")
+    ui.start("Delete", ui.rows("Users").filter(has_text="temporary"))
+    assert "temporary" in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.column("Users", "User")).to_have_text(["ada", "admin"])
+    ui.view_in_both_themes("users")
+
+
+def manage_acls(ui):
+    ui.go_to("ACLs")
+    ui.start("Add ACLs")
+    ui.fill({"Principal": "ada", "Resource name": "public"})
+    for operation in "read", "write":
+        ui.dialog.get_by_label(operation, exact=True).check()
+    assert "User:ada" in ui.run_command()
+    ui.finish("Add")
+    expect(ui.column("ACLs", "Operation")).to_have_text(["read", "write"])
+    ui.view_in_both_themes("acls")
+    ui.start("Delete", ui.rows("ACLs").filter(has_text="write"))
+    assert "User:ada" in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.column("ACLs", "Operation")).to_have_text(["read"])
+    ui.go_to("Topics")
+    expect(ui.column("Topics", "Topic")).to_have_text(["private", "public"])
+    log_out(ui)
+
+
+def limited_user(ui):
+    log_in(ui, "ada")
+    expect(ui.column("Topics", "Topic")).to_have_text(["public"])
+    ui.open("/topics/public/records")
+    expect(ui.column("Records", "Value")).to_have_text(["public record"])
+    ui.start("Produce")
+    with ui.failing_request(403, "/topics/public/records"):
+        ui.button("Produce").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("Permission denied")
+    ui.finish("Cancel")
+    for section in "Clients", "ACLs", "Users":
+        ui.go_to(section)
+        expect(ui.main.get_by_role("alert")).to_contain_text("Permission denied")
+    ui.go_to("Overview")
+    expect(ui.main).to_contain_text("Traffic, disks and events are hidden")
+    expect(ui.stat("Topics")).to_have_text("1")
+    ui.view_in_both_themes("limited")
+    log_out(ui)
+    ui.page.reload()
+    ui.expect_title("Log in to Corelog")
+
+
+def check_login(browser, options):
+    port, password = PORT + 40, PASSWORDS["admin"]
+    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
+        users, client = Path(folder, "users"), Path(folder, "client.properties")
+        users.write_text(f"admin={password}\n")
+        client.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+                          f'sasl.jaas.config=ScramLoginModule required username="admin" password="{password}";\n')
+        flags = ["--memory", "256MiB", "--journal", "64MiB", "--scram-users", users]
+        flags += [f"--set={it}" for it in (AUTHORIZER, "super.users=User:admin", "sasl.enabled.mechanisms=SCRAM-SHA-256")]
+        with Broker(*flags, port=port, protocol="SASL_PLAINTEXT") as broker:
+            admin = Api(broker.api.port, f"admin:{password}")
+            wait_until("the first user", lambda: admin.get("/users")["items"])
+            for topic in "private", "public":
+                admin.call("POST", "/topics", {"name": topic, "partitions": 1})
+                admin.call("POST", f"/topics/{topic}/records", {"records": [{"value": f"{topic} record"}]})
+            environment = {"CORELOG_BOOTSTRAP": f"127.0.0.1:{port}", "CORELOG_COMMAND_CONFIG": str(client)}
+            Console(browser, admin, options, environment).run(wrong_password, manage_users, manage_acls, limited_user)
+            broker.check_alive()
+
+
+def main():
+    parts = {"cluster": check_cluster, "login": check_login}
+    parser = argparse.ArgumentParser(prog="console.sh")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (all)")
+    parser.add_argument("--keep", type=Path, metavar="DIR")
+    parser.add_argument("--files", type=Path, metavar="DIR")
+    options = parser.parse_args()
+    if unknown := set(options.parts) - set(parts):
+        parser.error(f"unknown part {', '.join(unknown)}")
+    sys.stdout.reconfigure(line_buffering=True)
+    expect.set_options(timeout=TIMEOUT_S * 1000)
+    with chromium() as browser:
+        for name in options.parts or parts:
+            parts[name](browser, options)
+
+
+if __name__ == "__main__":
+    main()

@@ -42,8 +42,9 @@ function OperationDialog({ target, fields, command, copiesData = true, plansAtOn
     <${ActionDialog} ...${dialog} command=${command(throttle && `${throttle}MiB/s`)} preview=${preview} apply=${apply}>
       ${children}
       ${copiesData && html`
-        <${Input} label="Throttle in MiB/s" type="number" min="0" max=${MAX_THROTTLE_MIB} placeholder="Cluster default"
-          hint="Limits the copying to and from each node. 0 is no limit." ...${field('throttle')} />`}
+        <${Input} label="Throttle in MiB/s" type="number" min="0" max=${MAX_THROTTLE_MIB} step="0.01"
+          placeholder="Cluster default" hint="Limits the copying to and from each node. 0 is no limit."
+          ...${field('throttle')} />`}
     <//>`;
 }
 

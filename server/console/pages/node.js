@@ -125,6 +125,26 @@ const Details = ({ node: { roles, address, rack, usage } }) => html`
     ]} />
   <//>`;
 
+const Sections = ({ node, node: { id, usage }, cluster }) => html`
+  <div class="stack">
+    <${Totals} node=${node} />
+    ${usage ? html`
+      <${Cores} id=${id} usage=${usage} />
+      <div class="columns">
+        <${ThroughputCard} cluster=${cluster} node=${String(id)} />
+        <${Stages} stages=${usage.stages} />
+      </div>
+      <${Directories} id=${id} dirs=${usage.dirs} />` : html`<${UnknownLoad} node=${node} cluster=${cluster} />`}
+    <${Details} node=${node} />
+  </div>`;
+
+/** Every decommission ends with this state, so it does not look like an error. */
+const Absent = ({ id }) => html`
+  <${Empty} title=${`Node ${id} is not in the cluster`}>
+    <p>It has been decommissioned, or has never joined.</p>
+    <a href="#/nodes">Show all nodes</a>
+  <//>`;
+
 export function NodePage({ id, cluster }) {
   const resource = useResource(path`/nodes/${id}`, { everyMs: FAST_MS });
   const node = resource.data;
@@ -140,18 +160,6 @@ export function NodePage({ id, cluster }) {
         <${ActionButton} kind="danger" dialog=${DecommissionDialog} props=${{ id }}>Decommission<//>`}
     <//>
     <${OperationsCard} cluster=${cluster} filter=${(operation) => String(operation.node) === id} />
-    <${Loaded} resource=${resource}>
-      ${({ usage }) => html`
-        <div class="stack">
-          <${Totals} node=${node} />
-          ${usage ? html`
-            <${Cores} id=${id} usage=${usage} />
-            <div class="columns">
-              <${ThroughputCard} cluster=${cluster} node=${id} />
-              <${Stages} stages=${usage.stages} />
-            </div>
-            <${Directories} id=${id} dirs=${usage.dirs} />` : html`<${UnknownLoad} node=${node} cluster=${cluster} />`}
-          <${Details} node=${node} />
-        </div>`}
-    <//>`;
+    ${resource.error?.status === 404 ? html`<${Absent} id=${id} />` : html`
+      <${Loaded} resource=${resource}>${() => html`<${Sections} node=${node} cluster=${cluster} />`}<//>`}`;
 }

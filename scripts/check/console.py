@@ -1,6 +1,7 @@
 """Checks the web console in Chromium. Run it through console.sh."""
 
 import argparse
+import base64
 import contextlib
 import json
 import os
@@ -14,7 +15,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, Producer
 from playwright.sync_api import expect
 
-from web_lab import AUTHORIZER, PORT, ROOT, TIMEOUT_S, Api, Broker, check_no_panic, chromium, new_context, quote, wait_until
+from web_lab import AUTHORIZER, BROKER, PORT, ROOT, TIMEOUT_S, Api, Broker, check_no_panic, chromium, new_context, quote, wait_until
 
 CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
@@ -24,6 +25,7 @@ HOSTILE_VALUES = [HOSTILE, "</td><script id=injected>window.injected=1</script>"
 # A terminal escape sequence and a right-to-left override, and the way in which the console must show them.
 HIDDEN, HIDDEN_AS_SHOWN = "a\x1b[2Jb\u202ec", r"a\u{1b}[2Jb\u{202e}c"
 ORDERS = 300
+SMALL_BROKER = ["--memory", "256MiB", "--journal", "64MiB"]
 
 BRIGHTNESS = """element => ['color', 'backgroundColor'].map(property => {
   const canvas = new OffscreenCanvas(1, 1).getContext('2d');
@@ -36,9 +38,9 @@ BRIGHTNESS = """element => ['color', 'backgroundColor'].map(property => {
 class Console:
     """One browser tab, which records its errors."""
 
-    def __init__(self, browser, api, options, environment):
+    def __init__(self, browser, api, options, environment, **profile):
         self.api, self.keep, self.environment, self.errors = api, options.keep, environment, []
-        self.page = new_context(browser, options.files, color_scheme="light").new_page()
+        self.page = new_context(browser, options.files, color_scheme="light", timezone_id="Asia/Kolkata", **profile).new_page()
         self.main, self.dialog = self.page.get_by_role("main"), self.page.get_by_role("dialog")
         self.page.on("console", self.on_message)
         self.page.on("pageerror", lambda error: self.errors.append(f"page error: {error}"))
@@ -275,6 +277,24 @@ def search_and_export(ui):
     expect(ui.column("Records", "Partition")).to_have_text(["1"] * 50)
 
 
+def seek_by_local_time(ui):
+    """The browser is 5:30 ahead of UTC. A time that is copied from the table must select its own record."""
+    ui.api.call("POST", "/topics", {"name": "hours", "partitions": 1})
+    first_ms = int(time.time() * 1000) - 9 * 3_600_000
+    produce("hours", [{"value": f"hour {hour}", "timestamp": first_ms + hour * 3_600_000} for hour in range(9)])
+    ui.open("/topics/hours/records")
+    expect(ui.rows("Records")).to_have_count(9)
+    shown = ui.column("Records", "Timestamp").nth(ui.column("Records", "Value").all_text_contents().index("hour 1")).text_content()
+    ui.select("Start at", "Time")
+    ui.fill({"Time": shown})
+    ui.button("Read").click()
+    expected = [f"hour {hour}" for hour in range(1, 9)]
+    expect(ui.column("Records", "Value")).to_have_text(expected)
+    assert [json.loads(line)["value"] for line in ui.run_command(dry_run=False).splitlines()] == expected
+    ui.go_to("Topics")
+    ui.api.call("DELETE", "/topics/hours")
+
+
 def live_tail(ui):
     ui.go_to("Topics", "orders", "Records")
     ui.button("Live tail").click()
@@ -507,23 +527,71 @@ def kill_node_and_explain(ui):
     expect(ui.main.get_by_role("article").first).to_contain_text(re.compile(rf"(node|broker) {victim}\b", re.I))
 
 
-def check_cluster(browser, options):
+def run_on_cluster(browser, options, nodes, *steps):
     with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
         settings = "group.initial.rebalance.delay.ms=0;offsets.topic.num.partitions=3"
-        os.environ.update(CLUSTER_DIR=folder, CLUSTER_FLAGS="--memory 256MiB --journal 64MiB", CLUSTER_SET=settings)
+        os.environ.update(CLUSTER_DIR=folder, CLUSTER_FLAGS=" ".join(SMALL_BROKER), CLUSTER_SET=settings)
         try:
-            cluster("start", 3)
-            Console(browser, Api(PORT + 2), options, {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"]}).run(
-                empty_cluster, create_topic, produce_record, search_and_export, live_tail, lag_rises_and_falls, reset_offsets,
-                hostile_text, keyboard_only, alter_and_delete_topic, every_page_in_both_themes, drain_and_undrain,
-                preview_operations, kill_node_and_explain,
-            )
+            cluster("start", nodes)
+            Console(browser, Api(PORT + 2), options, {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"]}).run(*steps)
         finally:
             try:
                 for log in Path(folder).glob("*/log"):
                     check_no_panic(log)
             finally:
                 cluster("wipe")
+
+
+def check_cluster(browser, options):
+    run_on_cluster(
+        browser, options, 3,
+        empty_cluster, create_topic, produce_record, search_and_export, seek_by_local_time, live_tail, lag_rises_and_falls,
+        reset_offsets, hostile_text, keyboard_only, alter_and_delete_topic, every_page_in_both_themes, drain_and_undrain,
+        preview_operations, kill_node_and_explain,
+    )
+
+
+def start_decommission(ui, throttle):
+    ui.start("Decommission")
+    ui.fill({"Throttle in MiB/s": throttle})
+    expect(ui.button("Decommission")).to_be_disabled()
+    ui.button("Preview").click()
+    expect(ui.dialog.get_by_role("region", name="Preview")).to_contain_text(re.compile(r"Partitions to move\s*[1-9]"))
+    ui.run_command()
+    ui.finish("Decommission")
+
+
+def cancel_decommission(ui):
+    ui.api.call("POST", "/topics", {"name": "large", "partitions": 4, "replicas": 3})
+    produce("large", [{"value": os.urandom(500_000), "partition": number % 4} for number in range(80)])
+    ui.open("/nodes/3")
+    start_decommission(ui, "0.01")
+    operations = ui.main.get_by_role("region", name="Operations")
+    expect(operations.get_by_role("progressbar")).to_be_visible()
+    ui.view_in_both_themes("decommission")
+    ui.start("Cancel operation")
+    ui.run_command()
+    ui.finish("Stop the operation")
+    expect(operations).to_contain_text("Cancelled")
+    expect(ui.main.get_by_text("Up", exact=True)).to_be_visible()
+
+
+def decommission(ui):
+    start_decommission(ui, "0")
+    expect(ui.main.get_by_role("region", name="Operations")).to_contain_text(re.compile(r"Decommission of node 3\s*Done"))
+    expect(ui.main).to_contain_text("Node 3 is not in the cluster")
+    ui.view_in_both_themes("decommissioned")
+    ui.go_to("Overview")
+    # The page learns from failed requests that the node has left.
+    ui.errors = [it for it in ui.errors if not re.match(r"Failed to load resource: .*/(nodes/3|traffic\?node=3&.*)$", it)]
+    expect(ui.stat("Nodes up")).to_have_text("3 of 3")
+    expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
+    with consumer_of("large", "audit", "audit-1") as consumer:
+        consume(consumer, 80)
+
+
+def check_decommission(browser, options):
+    run_on_cluster(browser, options, 4, cancel_decommission, decommission)
 
 
 def log_in(ui, user, password=None):
@@ -605,14 +673,14 @@ def limited_user(ui):
     ui.expect_title("Log in to Corelog")
 
 
-def check_login(browser, options):
+def check_password(browser, options):
     port, password = PORT + 40, PASSWORDS["admin"]
     with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
         users, client = Path(folder, "users"), Path(folder, "client.properties")
         users.write_text(f"admin={password}\n")
         client.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
                           f'sasl.jaas.config=ScramLoginModule required username="admin" password="{password}";\n')
-        flags = ["--memory", "256MiB", "--journal", "64MiB", "--scram-users", users]
+        flags = [*SMALL_BROKER, "--scram-users", users]
         flags += [f"--set={it}" for it in (AUTHORIZER, "super.users=User:admin", "sasl.enabled.mechanisms=SCRAM-SHA-256")]
         with Broker(*flags, port=port, protocol="SASL_PLAINTEXT") as broker:
             admin = Api(broker.api.port, f"admin:{password}")
@@ -625,8 +693,65 @@ def check_login(browser, options):
             broker.check_alive()
 
 
+def create_topic_as(ui, user):
+    expect(ui.page.get_by_text(user)).to_be_visible()
+    ui.go_to("Topics")
+    ui.start("Create topic")
+    ui.fill({"Name": "own"})
+    ui.finish("Create")
+    ui.expect_title("own")
+
+
+def check_token(browser, options):
+    encode = lambda data: base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
+        openssl = lambda arguments: subprocess.check_output(["openssl", *arguments.split()], cwd=folder)
+        openssl("genpkey -algorithm ed25519 -out key.pem")
+        # The DER encoding ends with the 32 bytes of the key (RFC 8410).
+        key = {"kty": "OKP", "crv": "Ed25519", "x": encode(openssl("pkey -in key.pem -pubout -outform DER")[-32:])}
+        Path(folder, "jwks.json").write_text(json.dumps({"keys": [key]}))
+        claims = {"sub": "ada", "aud": "ours", "iss": "ours", "iat": 1, "exp": 1 << 33}
+        signed = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "EdDSA"}, claims))
+        Path(folder, "signed").write_text(signed)
+        token = f"{signed}.{encode(openssl('pkeyutl -sign -inkey key.pem -rawin -in signed'))}"
+
+        def token_login(ui):
+            ui.open("/")
+            ui.fill({"OAuth token": token})
+            ui.button("Log in").click()
+            create_topic_as(ui, "ada")
+            log_out(ui)
+
+        settings = f"jwks.endpoint.url=file:{folder}/jwks.json", "expected.audience=ours", "expected.issuer=ours"
+        flags = ["--set=sasl.enabled.mechanisms=OAUTHBEARER", *(f"--set=sasl.oauthbearer.{it}" for it in settings)]
+        with Broker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SASL_PLAINTEXT") as broker:
+            Console(browser, broker.api, options, {}).run(token_login)
+
+
+def certificate_is_missing(ui):
+    ui.open("/")
+    expect(ui.main).to_contain_text("certificate that the cluster trusts")
+
+
+def certificate_login(ui):
+    ui.open("/")
+    create_topic_as(ui, "CN=ada")
+
+
+def check_certificate(browser, options):
+    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
+        subprocess.run([BROKER, "cert", folder, "--node", "127.0.0.1", "--client", "ada"], check=True, capture_output=True)
+        flags = ["--tls-cert", f"{folder}/node-127.0.0.1.pem", "--tls-ca", f"{folder}/ca.pem"]
+        with Broker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SSL") as broker:
+            api, file = Api(broker.api.port, scheme="https"), f"{folder}/client-ada.pem"
+            certificates = [{"origin": api.origin, "certPath": file, "keyPath": file}]
+            Console(browser, api, options, {}, ignore_https_errors=True).run(certificate_is_missing)
+            Console(browser, api, options, {}, ignore_https_errors=True, client_certificates=certificates).run(certificate_login)
+
+
 def main():
-    parts = {"cluster": check_cluster, "login": check_login}
+    parts = {"cluster": check_cluster, "decommission": check_decommission, "password": check_password, "token": check_token,
+             "certificate": check_certificate}
     parser = argparse.ArgumentParser(prog="console.sh")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (all)")
     parser.add_argument("--keep", type=Path, metavar="DIR")

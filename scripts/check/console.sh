@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Operates a three-node cluster, and a broker with logins, through the web console in headless Chromium. Also runs the
+# Operates clusters, and brokers with each kind of login, through the web console in headless Chromium. Also runs the
 # commands that the console displays. Any error or warning in the browser's console fails the check.
-# Usage: scripts/check/console.sh [--keep DIR] [--files DIR] [cluster] [login]
+# Usage: scripts/check/console.sh [--keep DIR] [--files DIR] [cluster] [decommission] [password] [token] [certificate]
 #   --keep DIR    keep screenshots of every page in both themes, and of a failure, in DIR
 #   --files DIR   serve the console from DIR, such as server/console, instead of the copy in the binary
 #   BROKER        broker binary (the release build)
@@ -10,7 +10,7 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/steps.sh"
-install_missing python3:python3-venv chromium:chromium
+install_missing python3:python3-venv chromium:chromium openssl:openssl
 source "$ROOT/scripts/lib/web-tools.sh"
 BROKER=$(realpath "${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog}")
 export BROKER CLUSTER_PORT=${CLUSTER_PORT:-27200}

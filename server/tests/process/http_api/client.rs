@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -133,6 +134,23 @@ impl Http {
 fn connect_from(source: IpAddr, address: SocketAddr) -> io::Result<TcpStream> {
     let socket = tokio::net::TcpSocket::new_v4()?;
     socket.bind((source, 0).into())?;
+    connect_socket(socket, address)
+}
+
+/// Connects with the smallest window and segments, so that the kernel buffers only a few kilobytes of a response.
+#[expect(unsafe_code, reason = "tokio cannot set the segment size")]
+pub(super) fn connect_with_small_buffers(address: SocketAddr) -> io::Result<TcpStream> {
+    let (socket, segment_bytes) = (tokio::net::TcpSocket::new_v4()?, 88_i32);
+    socket.set_recv_buffer_size(1)?;
+    let (value, length) = ((&raw const segment_bytes).cast(), size_of_val(&segment_bytes) as libc::socklen_t);
+    // SAFETY: `value` points to `length` readable bytes.
+    match unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MAXSEG, value, length) } {
+        0 => connect_socket(socket, address),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+fn connect_socket(socket: tokio::net::TcpSocket, address: SocketAddr) -> io::Result<TcpStream> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let socket = runtime.block_on(socket.connect(address))?.into_std()?;
     socket.set_nonblocking(false)?;

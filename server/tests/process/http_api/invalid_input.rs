@@ -9,7 +9,7 @@ use engine::record::{BatchBuilder, Codec};
 use serde_json::{Value, json};
 
 use super::cases;
-use super::client::Http;
+use super::client::{Http, connect_with_small_buffers};
 use super::{column, start, start_open};
 use crate::broker::{Broker, Folder, await_some};
 use crate::client::Client;
@@ -190,6 +190,25 @@ fn idle_and_slow_connections_do_not_block_other_clients() {
     let _idle = Vec::from_iter(beginnings.iter().cycle().take(300).map(open));
     assert_eq!(["/live", "/ready", "/metrics", "topics"].map(|path| http.get(path).status), [200; 4]);
     assert!(broker.stop().status.success());
+}
+
+/// If a scrape waited for the slow readers, it would begin only after the broker had cut the first one off.
+#[test]
+fn slow_readers_of_the_metrics_do_not_block_a_scrape() {
+    let folder = Folder::new("http-slow-scrapes");
+    let (_broker, http) = start_open(&folder);
+    let begin_scrape = |_| {
+        let mut socket = connect_with_small_buffers(http.address).expect("the broker is listening");
+        socket.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").expect("the connection is open");
+        socket.peek(&mut [0]).expect("the response begins");
+        socket
+    };
+    let mut slow = Vec::from_iter((0..8).map(begin_scrape));
+    http.get("/metrics").expect(200);
+    let mut response = String::new();
+    slow[0].read_to_string(&mut response).expect("the connection is open");
+    let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
+    assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}\n{} bytes", body.len());
 }
 
 /// Sends the head of a POST, and waits until the broker is reading its body.

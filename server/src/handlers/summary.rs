@@ -1,4 +1,4 @@
-//! The handler of CorelogSummary, which serves the pages of the console. [`crate::stats::summary`] has its bodies.
+//! The handler of CorelogSummary, which serves the pages of the console. `stats::summary` has its bodies.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

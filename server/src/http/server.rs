@@ -1,6 +1,6 @@
 //! Accepts the connections of the HTTP port, and routes their requests.
 //!
-//! A client gets [`READ_TIMEOUT`] for the TLS handshake and for the head of each request, and [`WRITE_TIMEOUT`] to take
+//! A client gets `READ_TIMEOUT` for the TLS handshake and for the head of each request, and `WRITE_TIMEOUT` to take
 //! each response. At the connection limit, a new connection replaces an old one of the busiest network. Idle or slow
 //! clients therefore cannot block a probe.
 

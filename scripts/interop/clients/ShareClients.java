@@ -86,8 +86,17 @@ public final class ShareClients {
     private static void recordLimit() throws Exception {
         String name = prepare("limit", 50, Map.of());
         try (Member first = new Member(name, 5); Member second = new Member(name, 5)) {
-            same(offsets(first.take()), range(0, 5));
-            same(offsets(second.take()), range(5, 10));
+            List<ConsumerRecord<String, String>> held = first.take();
+            same(offsets(held), range(0, 5));
+            List<Long> ofSecond = offsets(second.take());
+            same(first.finish(held, AcknowledgeType.ACCEPT), Optional.empty());
+            List<Long> ofFirst = offsets(first.take());
+            // A client fetches ahead if a poll times out just as a response arrives, so either member can get offset 5.
+            boolean hasFetchedAhead = ofFirst.get(0) < ofSecond.get(0);
+            same(hasFetchedAhead ? ofFirst : ofSecond, range(5, 10));
+            List<Long> later = hasFetchedAhead ? ofSecond : ofFirst;
+            long start = Math.max(10, later.get(0));
+            same(later, range(start, start + 5));
         }
     }
 

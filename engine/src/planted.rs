@@ -648,6 +648,19 @@ pub enum Bug {
     ResumesWithoutState,
     /// Deliberate bug: a follower empties its log before it has the log state with which it resumes (TS14).
     ResetsBeforeStateLoads,
+    /// Deliberate bug: a leader commits an open transaction that began below the remote end, unless the last index
+    /// lists it as aborted (TS17).
+    CommitsUnlistedTransaction,
+    /// Deliberate bug: a plan counts only records and journals against `--max-disk`, and so moves too much to a broker.
+    PlanIgnoresDiskOverhead,
+    /// Deliberate bug: a restored topic expires its records by the new cluster's default retention (TS26).
+    RestoreInheritsRetention,
+    /// Deliberate bug: a share group starts an added partition at its end, and not at offset 0.
+    AddedSharePartitionStartsAtEnd,
+    /// Deliberate bug: a share partition's start offset is not stored before the first acknowledgement.
+    ShareStartOnlyInMemory,
+    /// Deliberate bug: a consumer gets evicted records only if it fetches again before the loaded block expires (TS19).
+    SlowConsumerMissesBlock,
     /// Deliberate bug: switching tiering off keeps the remote end, although the objects are deleted (TS23).
     SwitchOffKeepsEnd,
     /// Deliberate bug: a frozen partition evicts segments (TS25).
@@ -682,6 +695,16 @@ impl Bug {
         Bug::UploadsOpenTransactions,
         Bug::AbortedByOwnMarkers,
         Bug::RemoteReadSkips,
+    ];
+
+    /// The deliberate bugs that only several features together reveal, and that the combined workload must detect.
+    pub const COMBINED_BUGS: [Bug; 6] = [
+        Bug::CommitsUnlistedTransaction,
+        Bug::PlanIgnoresDiskOverhead,
+        Bug::RestoreInheritsRetention,
+        Bug::AddedSharePartitionStartsAtEnd,
+        Bug::ShareStartOnlyInMemory,
+        Bug::SlowConsumerMissesBlock,
     ];
 
     /// The deliberate bugs in the metadata quorum that the engine's cluster tests enable and must detect.

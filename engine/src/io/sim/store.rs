@@ -30,6 +30,40 @@ pub enum StoreMode {
     Unmounted,
 }
 
+/// The requests that a [`SimStore`] denies although it serves all others, as a policy, a quota or an object lock does.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refusal {
+    /// The kind of request, or `None` for every kind.
+    pub method: Option<StoreMethod>,
+    /// The text that the name of the object or directory contains. An empty text matches every name.
+    pub name: String,
+}
+
+/// The kinds of [`StoreRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreMethod {
+    /// [`StoreRequest::Put`].
+    Put,
+    /// [`StoreRequest::Get`].
+    Get,
+    /// [`StoreRequest::List`].
+    List,
+    /// [`StoreRequest::Delete`].
+    Delete,
+}
+
+impl Refusal {
+    fn matches(&self, request: &StoreRequest) -> bool {
+        let (method, name) = match request {
+            StoreRequest::Put { name, .. } => (StoreMethod::Put, name),
+            StoreRequest::Get { name, .. } => (StoreMethod::Get, name),
+            StoreRequest::List { directory, .. } => (StoreMethod::List, directory),
+            StoreRequest::Delete { name } => (StoreMethod::Delete, name),
+        };
+        self.method.is_none_or(|refused| refused == method) && name.contains(&self.name)
+    }
+}
+
 #[derive(Default)]
 struct State {
     objects: BTreeMap<String, Bytes>,
@@ -38,6 +72,7 @@ struct State {
     /// Writes that take effect at a later time, even if their sender has died. `None` deletes the object.
     in_flight: Vec<(Instant, String, Option<Bytes>)>,
     mode: StoreMode,
+    refusal: Option<Refusal>,
 }
 
 impl State {
@@ -76,6 +111,11 @@ impl SimStore {
         self.state().mode = mode;
     }
 
+    /// Makes new requests that match `refusal` fail with [`StoreErrorKind::Denied`], in every mode.
+    pub fn set_refusal(&self, refusal: Option<Refusal>) {
+        self.state().refusal = refusal;
+    }
+
     /// Lets `action` inspect or change the objects, after the writes that are due at `now`.
     pub fn with_objects<T>(&self, now: Instant, action: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> T {
         action(self.state().visible(now))
@@ -83,7 +123,8 @@ impl SimStore {
 
     async fn serve(self, io: Io, request: StoreRequest) -> Result<StoreResponse, StoreError> {
         let below = |bound: u64| io.random_u64() % bound.max(1);
-        let mode = self.state().mode;
+        let is_refused = self.state().refusal.as_ref().is_some_and(|refusal| refusal.matches(&request));
+        let mode = if is_refused { StoreMode::Failing(StoreErrorKind::Denied) } else { self.state().mode };
         let is_faulty = matches!(mode, StoreMode::Flaky(one_in) if below(one_in) == 0);
         let latency = Duration::from_micros(1_000 + below(20_000))
             + if let StoreMode::Slow(delay) = mode { delay } else { Duration::ZERO };

@@ -9,6 +9,7 @@ use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
+use engine::protocol::messages::end_txn::EndTxnRequest;
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use engine::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
@@ -19,10 +20,11 @@ use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+use engine::record::BatchBuilder;
 use serde_json::Value;
 
 use crate::broker::await_some;
-use crate::client::{Client, TOPIC};
+use crate::client::{Client, TOPIC, produce_request};
 use crate::cluster::Cluster;
 
 const GROUP: &str = "readers";
@@ -242,6 +244,65 @@ fn restore_after_losing_every_disk(name: u8, nodes: u8) {
     tiered.start();
     tiered.assert_records(16);
     assert_eq!(tiered.remote(&["verify"]).0, 0);
+}
+
+/// Commits one transaction that has a batch of 600 KB for each of `words`. Each batch fills a segment.
+fn commit_large_transaction(tiered: &Tiered, words: &[&str]) {
+    let id = "payments";
+    let init = InitProducerIdRequest {
+        transactional_id: Some(id.into()),
+        transaction_timeout_ms: 60_000,
+        ..Default::default()
+    };
+    let (producer_id, producer_epoch) = await_some("a producer id", || {
+        let mut client = tiered.cluster.client(0);
+        client
+            .request(&FindCoordinatorRequest { key: id.into(), key_type: 1, ..Default::default() }, 3, |_| ())
+            .ok()?;
+        client.request(&init, 4, |it| (it.error_code == 0).then_some((it.producer_id, it.producer_epoch))).ok()?
+    });
+    for (sequence, word) in (0..).zip(words) {
+        let mut batch = BatchBuilder::new().producer(producer_id, producer_epoch, sequence).transactional(true);
+        batch.append(-1, Some(&vec![b'k'; 2 * RECORD_BYTES]), Some(word.as_bytes()), &[]);
+        let mut request = produce_request(batch.finish());
+        request.transactional_id = Some(id.into());
+        await_some("an acknowledgement", || {
+            let error = tiered.leader().request(&request, 12, |it| it.responses[0].partition_responses[0].error_code);
+            error.ok().filter(|code| *code == 0)
+        });
+    }
+    let end = EndTxnRequest { transactional_id: id.into(), producer_id, producer_epoch, committed: true };
+    assert_eq!(tiered.cluster.client(0).request(&end, 5, |it| it.error_code).ok(), Some(0));
+}
+
+#[test]
+fn a_restore_hides_a_transaction_whose_last_records_are_lost() {
+    let mut tiered = Tiered::new(79, 1);
+    commit_large_transaction(&tiered, &["debit", "credit"]);
+    tiered.await_eviction(1);
+    // The second restore finds the marker of the first one only in the log state of a later object.
+    for end in [2, 6] {
+        tiered.await_backup(&format!(r#""name":"{TOPIC}""#));
+        let old_id = fs::read_to_string(&tiered.objects("owner/")[0]).expect("a marker holds the cluster id");
+        await_some("a backup", || tiered.objects(&format!("{old_id}/metadata/")).pop());
+        tiered.cluster.lose_disk(0);
+        tiered.start();
+        let (status, output) = tiered.remote(&["restore", "--confirm", &old_id]);
+        assert_eq!(status, 0, "{output}");
+        tiered.produce(end..end + 1);
+        let address = tiered.cluster.client_address(0).to_string();
+        let output = tiered.cluster.output(&["topic", "consume", TOPIC, "-b", &address]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && text.contains(&format!("{end:010}")));
+        assert!(!text.contains("debit"), "a part of a transaction was delivered");
+        if end == 2 {
+            tiered.produce(3..5);
+            let large = await_some("an acknowledgement", || tiered.leader().produce(&[b'x'; 1_000_000]).ok());
+            assert_eq!(large, (0, 5));
+            tiered.produce(6..7);
+            tiered.await_eviction(6);
+        }
+    }
 }
 
 #[test]

@@ -179,6 +179,11 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
         (Bug::RemoteMatchByOffset, tiered::elect_diverged_replica, "the uploaded records win"),
         (Bug::NoFloorWithoutObjects, tiered::elect_replica_below_log_start, "deleted offsets"),
         (Bug::LostMarkerNotRestored, tiered::lose_abort_marker, "retries timed out"),
+        (
+            Bug::CommitsUnlistedTransaction,
+            || tiered::transactions::delete_first_records(tiered::transactions::Deletion::Retention, true),
+            "aborted records were delivered",
+        ),
         (Bug::MaxDiskDeletesTiered, tiered::fill_disk_during_outage, "not uploaded"),
         (Bug::TiersCountedTwice, tiered::retain_bytes_of_both_tiers, "within retention.bytes"),
         (Bug::OutageIsOutOfRange, tiered::read_from_failing_then_slow_store, "returned OffsetOutOfRange"),

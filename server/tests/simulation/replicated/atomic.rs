@@ -35,6 +35,8 @@ pub(super) struct Writer {
     coordinator: i32,
     producer: (i64, i16),
     sequence: i32,
+    /// The `transaction.timeout.ms` of the next producer epoch.
+    pub timeout_ms: i32,
 }
 
 /// Runs transactions until the workload stops. Even-numbered writers use KIP-890, odd-numbered ones the older protocol.
@@ -60,7 +62,7 @@ pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) 
 impl Writer {
     pub(super) fn new(router: Router, topic: Topic, number: u64) -> Writer {
         let (id, bumps_epoch) = (format!("writer-{number}"), number.is_multiple_of(2));
-        Writer { topic, router, id, bumps_epoch, coordinator: 0, producer: (-1, -1), sequence: 0 }
+        Writer { topic, router, id, bumps_epoch, coordinator: 0, producer: (-1, -1), sequence: 0, timeout_ms: 20_000 }
     }
 
     /// Opens a transaction with records of key 0 in partition 0. Requires an even-numbered writer and no faults.
@@ -108,7 +110,7 @@ impl Writer {
         self.coordinator = self.router.coordinator(1, &self.id).await?;
         let request = InitProducerIdRequest {
             transactional_id: Some(self.id.clone().into()),
-            transaction_timeout_ms: 20_000,
+            transaction_timeout_ms: self.timeout_ms,
             producer_id: -1,
             producer_epoch: -1,
         };

@@ -1,5 +1,7 @@
 //! Scenarios for the rules of `engine/docs/tiered-storage.md` that random seeds rarely reach.
 
+pub(crate) mod transactions;
+
 use std::ops::Range;
 
 use engine::controller::ControllerRequest;

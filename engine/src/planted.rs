@@ -648,8 +648,8 @@ pub enum Bug {
     ResumesWithoutState,
     /// Deliberate bug: a follower empties its log before it has the log state with which it resumes (TS14).
     ResetsBeforeStateLoads,
-    /// Deliberate bug: a leader commits an open transaction that began below the remote end, unless the last index
-    /// lists it as aborted (TS17).
+    /// Deliberate bug: a follower restarts without the log state unless there are remote records (TS15), and a leader
+    /// commits an open transaction that began below the remote end, unless the store has it as aborted (TS17).
     CommitsUnlistedTransaction,
     /// Deliberate bug: a plan counts only records and journals against `--max-disk`, and so moves too much to a broker.
     PlanIgnoresDiskOverhead,

@@ -13,7 +13,7 @@ use crate::log::PartitionId;
 use crate::metadata::remote::{ObjectSummary, RemotePointer};
 
 /// The version of the manifest, page and index formats.
-pub(crate) const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 /// The number of entries in a page. A manifest lists at most twice as many objects itself.
 pub(crate) const PAGE_ENTRIES: usize = 256;
 
@@ -100,6 +100,36 @@ impl Entry {
     }
 }
 
+/// The offset of a batch, and the leader epoch in which it was written. Together they identify the batch in any log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BatchId {
+    pub offset: i64,
+    pub epoch: i32,
+}
+
+/// How a transaction has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Outcome {
+    /// Its coordinator has committed it. Its last record is in this batch.
+    Committed(BatchId),
+    /// Its coordinator has aborted it. The indexes list it.
+    Aborted,
+    /// A leader has aborted it, because some of its records were lost. The indexes do not list it.
+    Revoked,
+}
+
+/// A transaction that began below the remote end, and whose marker is not uploaded yet (TS17).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CrossingTransaction {
+    pub producer_id: i64,
+    /// The offset of its first record.
+    pub first_offset: i64,
+    /// Its marker, or a later batch if compaction has removed the marker.
+    pub marker: BatchId,
+    pub outcome: Outcome,
+}
+
 /// The objects of one partition, with enough about its topic to recreate that from the store alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -117,6 +147,8 @@ pub(crate) struct Manifest {
     pub end: i64,
     /// The leader epoch of the record at `end - 1`.
     pub end_epoch: i32,
+    /// The transactions that are open at `end`, ordered by producer id.
+    pub crossing: Vec<CrossingTransaction>,
     /// The pages, oldest first. Their objects precede `objects`.
     pub pages: Vec<Entry>,
     pub objects: Vec<Entry>,

@@ -30,7 +30,7 @@ use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::{EndTransactionMarker, end_transaction_marker};
+use crate::record::control::end_transaction_marker;
 use crate::record::validate::{Append, Origin, Rejected};
 use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
 
@@ -237,18 +237,16 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
-        self.has_lost_markers = !log.producers_with_lost_markers().is_empty() && !planted!(LostMarkerNotRestored);
+        self.has_lost_markers = !log.open_below_remote_end().is_empty() && !planted!(LostMarkerNotRestored);
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {
         self.has_lost_markers && self.role.is_leader
     }
 
-    /// Appends a marker that the log has lost, whatever the size of the ISR. `None` says that no more are missing. The
-    /// caller must have checked that the marker fits in the journal.
-    pub(super) fn restore_marker(&mut self, journal: &Journal, marker: Option<EndTransactionMarker>, now_ms: i64) {
-        self.has_lost_markers = marker.is_some();
-        marker.into_iter().for_each(|marker| self.append_internal(journal, &end_transaction_marker(&marker, now_ms)));
+    /// Lets the leader serve clients, now that its log has every marker that it had lost.
+    pub(super) fn on_markers_restored(&mut self) {
+        self.has_lost_markers = false;
     }
 
     /// Ends this replica's leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.

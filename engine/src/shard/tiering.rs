@@ -3,6 +3,7 @@
 //! [`RemoteTier`] is the state that fetches, DeleteRecords and replication share. [`uploads`] has the leader's
 //! background work, and [`purge`] deletes the objects of deleted topics.
 
+mod markers;
 pub(super) mod purge;
 mod round;
 pub(super) mod uploads;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::truncation::producers_at;
 use crate::io::Io;
+use crate::log::Log;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::changes::ProducerChanges;
@@ -29,6 +30,16 @@ impl LogState {
     /// # Errors
     /// If the segment that holds `offset` is corrupt or has been deleted.
     pub(crate) async fn at(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<LogState> {
+        let mut state = LogState::replayed_to(io, opened, log, offset).await?;
+        // Compaction K9: these transactions ended below `holes`. A log that resumes above that inherits no bounds.
+        let bounds = log.borrow().bounds();
+        if offset >= bounds.holes {
+            state.producers.end_transactions_below(bounds.decided);
+        }
+        Ok(state)
+    }
+
+    async fn replayed_to(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<LogState> {
         let (epochs, dir, segments) = {
             let mut log = log.borrow_mut();
             let epochs = log.leader_epochs().before(offset);
@@ -45,12 +56,27 @@ impl LogState {
             let count = log.segments().partition_point(|segment| segment.base_offset <= offset);
             (epochs, log.dir().clone(), log.segments()[..count].to_vec())
         };
-        let (producers, corruption) = producers_at(io, opened, &dir, &segments, offset).await?;
+        let (mut producers, corruption) = producers_at(io, opened, &dir, &segments, offset).await?;
         // A deleted producer snapshot looks like one that was never saved.
         if corruption.is_some() || !segments.last().is_some_and(|last| log.borrow().requires_segment(last.name())) {
             return Err(io::Error::other(format!("the records before offset {offset} are corrupt or deleted")));
         }
+        producers.revoked = log.borrow_mut().producers().revoked_before(offset);
         Ok(LogState { epochs, producers })
+    }
+
+    /// Returns the state before `offset` for a follower, if the earlier records are deleted from both tiers.
+    ///
+    /// This reads no batch, because the deleted part of the first segment may be corrupt or compacted. It therefore
+    /// omits the transactions that have ended since `offset`. The follower receives their markers.
+    pub(crate) fn after_deletion(log: &mut Log, offset: i64) -> LogState {
+        let decided = log.bounds().decided;
+        LogState { epochs: log.leader_epochs().before(offset), producers: log.producers().before(offset, decided) }
+    }
+
+    /// Iterates over the open transactions, as the producer id and the offsets of the first and the last record.
+    pub(crate) fn open_transactions(&self) -> impl Iterator<Item = (i64, i64, i64)> {
+        self.producers.open_transactions()
     }
 
     pub(crate) fn encode(&self) -> Bytes {

@@ -92,7 +92,7 @@ pub struct Log {
     /// Reset when the log receives data or writes to a segment.
     forward_copies: u32,
     pub(super) segments: Segments,
-    producers: ProducerStates,
+    pub(super) producers: ProducerStates,
     /// Transactions whose marker has been appended but is not committed yet, in marker order.
     ending: VecDeque<CompletedTransaction>,
     /// Aborted transactions whose marker has not been written to a segment yet, in marker order.
@@ -313,7 +313,8 @@ impl Log {
     }
 
     /// Returns the last stable offset: the end of the committed records, capped by the first offset of any open
-    /// transaction. A transaction is open until its marker is committed.
+    /// transaction. A transaction is open until its marker is committed. If its first records have been deleted, the
+    /// last stable offset is the log start offset.
     pub(crate) fn last_stable_offset(&self) -> i64 {
         let committed_end = self.committed_end();
         let Bounds { mut holes, mut decided, .. } = self.bounds;
@@ -334,7 +335,7 @@ impl Log {
             return committed_end;
         }
         match open {
-            Some(offset) => committed_end.min(offset.max(self.log_start_offset)),
+            Some(offset) => committed_end.min(offset.max(self.log_start_offset).max(self.remote().start)),
             None => committed_end,
         }
     }
@@ -1195,7 +1196,9 @@ impl Log {
     /// Truncates the log's segment list and other in-memory state to offset `below.at`. `below` describes the segments
     /// and producer state that remain.
     pub(in crate::log) fn truncate_segments(&mut self, below: RetainedPrefix) {
-        let RetainedPrefix { at, first_removed, last, producers } = below;
+        let RetainedPrefix { at, first_removed, last, mut producers } = below;
+        // The producer snapshot may have been unreadable.
+        producers.revoked = self.producers.revoked_before(at);
         self.segments.truncate_from(first_removed, last);
         self.drained_end_offset = at;
         self.tail = Tail::default();

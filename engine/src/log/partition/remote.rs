@@ -5,6 +5,7 @@
 //! between. Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
 
 use super::Log;
+use crate::log::producers::state::ActiveProducer;
 
 /// The offsets of a partition's remote tier, as the applied metadata has them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,6 +37,7 @@ impl Log {
 
     pub(crate) fn set_remote(&mut self, range: RemoteRange) {
         self.remote = (range != RemoteRange::default()).then(|| Box::new(range));
+        self.producers.forget_revoked_before(range.start);
     }
 
     /// Returns true if the topic has `remote.storage.enable=true`.
@@ -124,13 +126,16 @@ impl Log {
         })
     }
 
-    /// Returns the producers with an open transaction that began in the remote tier. Only decided transactions are
-    /// uploaded, so this log has lost their markers (TS17).
-    pub(crate) fn producers_with_lost_markers(&mut self) -> Vec<crate::log::producers::state::ActiveProducer> {
-        let uploaded = self.bounds.decided..if self.has_remote_records() { self.remote().end } else { 0 };
-        if !self.producers().first_open_offset_beyond(uploaded.start).is_some_and(|offset| uploaded.contains(&offset)) {
-            return Vec::new();
-        }
-        self.producers().active().into_iter().filter(|producer| uploaded.contains(&producer.open_since)).collect()
+    /// Returns the producers with an open transaction that began below the remote end, each with the offset of its last
+    /// record. This log may have lost their markers; only the manifest can tell (TS17).
+    pub(crate) fn open_below_remote_end(&self) -> Vec<(ActiveProducer, i64)> {
+        let end = if self.has_remote_records() { self.remote().end } else { 0 };
+        self.producers.open_since(self.bounds.decided..end)
+    }
+
+    /// Returns true if this log has the batch that was written at `offset` in the leader epoch `epoch`, or had it before
+    /// an eviction. It then also has all earlier batches of that leader's log.
+    pub(crate) fn has_batch_of(&self, offset: i64, epoch: i32) -> bool {
+        offset < self.log_end_offset() && self.leader_epochs().epoch_of(offset) == Some(epoch)
     }
 }

@@ -35,3 +35,15 @@ impl AbortedTransaction {
         self.producer_id == AbortedTransaction::UNKNOWN
     }
 }
+
+/// A transaction that a leader has aborted because its last records are lost. The objects that hold its first records
+/// do not list it as aborted, so the producer state keeps it for their readers (tiered storage TS17).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RevokedTransaction {
+    /// The id of the transaction's producer.
+    pub producer_id: i64,
+    /// The offset of the transaction's first record.
+    pub first_offset: i64,
+    /// The offset of the revoking marker.
+    pub marker_offset: i64,
+}

@@ -8,10 +8,16 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
+use super::aborted::RevokedTransaction;
 use super::state::ActiveProducer;
 use crate::limits::BATCHES_PER_PRODUCER;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::EndTransactionMarker;
+
+/// A flag in the first byte of encoded [`ProducerChanges`]: they are a full snapshot.
+const IS_SNAPSHOT: u8 = 1;
+/// A flag in the same byte: a list of revoked transactions follows.
+const HAS_REVOKED: u8 = 2;
 
 /// The sequences and offsets of one appended batch, kept to detect duplicates.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -116,6 +122,18 @@ impl Producer {
         self.open_since.take()
     }
 
+    /// Returns the part of this state that stems from batches below `offset`, or `None` if there is none.
+    pub(super) fn before(&self, offset: i64) -> Option<Producer> {
+        if self.last_offset < offset {
+            return Some(self.clone());
+        }
+        let mut batches = LastBatches::default();
+        self.batches().iter().filter(|batch| batch.last_offset < offset).for_each(|batch| batches.push(*batch));
+        let open_since = self.open_since.filter(|first| *first < offset);
+        let last_offset = batches.all().last().map(|batch| batch.last_offset).max(open_since)?;
+        Some(Producer { open_since, last_offset, batches, ..self.clone() })
+    }
+
     /// Returns the producer's state as reported by DescribeProducers.
     pub(super) fn describe(&self, producer_id: i64) -> ActiveProducer {
         ActiveProducer {
@@ -182,6 +200,8 @@ pub(crate) struct ProducerChanges {
     /// appears both here and in the `known` map.
     removed: Vec<i64>,
     known: BTreeMap<i64, Arc<Producer>>,
+    /// All revoked transactions, whether or not this is a snapshot.
+    pub(in crate::log) revoked: Vec<RevokedTransaction>,
 }
 
 impl Default for ProducerChanges {
@@ -194,7 +214,7 @@ impl Default for ProducerChanges {
 
 impl ProducerChanges {
     pub(in crate::log) fn new(is_snapshot: bool, removed: Vec<i64>) -> ProducerChanges {
-        ProducerChanges { is_snapshot, removed, known: BTreeMap::new() }
+        ProducerChanges { is_snapshot, removed, known: BTreeMap::new(), revoked: Vec::new() }
     }
 
     pub(super) fn add(&mut self, producer_id: i64, producer: Arc<Producer>) {
@@ -207,7 +227,19 @@ impl ProducerChanges {
     }
 
     pub(in crate::log) fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        self.known.is_empty() && self.revoked.is_empty()
+    }
+
+    /// Iterates over the open transactions, as the producer id and the offsets of the first and the last record.
+    pub(in crate::log) fn open_transactions(&self) -> impl Iterator<Item = (i64, i64, i64)> {
+        self.known.iter().filter_map(|(id, producer)| Some((*id, producer.open_since?, producer.last_offset)))
+    }
+
+    /// Ends the open transactions whose records are all below `offset`.
+    pub(in crate::log) fn end_transactions_below(&mut self, offset: i64) {
+        for producer in self.known.values_mut().filter(|it| it.open_since.is_some() && it.last_offset < offset) {
+            Arc::make_mut(producer).open_since = None;
+        }
     }
 
     pub(super) fn into_known(self) -> BTreeMap<i64, Arc<Producer>> {
@@ -222,10 +254,22 @@ impl ProducerChanges {
         }
         later.removed.iter().for_each(|id| drop(self.known.remove(id)));
         self.known.extend(later.known);
+        self.revoked = later.revoked;
     }
 
     pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(u8::from(self.is_snapshot));
+        let snapshot_flag = if self.is_snapshot { IS_SNAPSHOT } else { 0 };
+        if self.revoked.is_empty() {
+            out.put_u8(snapshot_flag);
+        } else {
+            out.put_u8(snapshot_flag | HAS_REVOKED);
+            out.put_u32_le(self.revoked.len() as u32);
+            for revoked in &self.revoked {
+                out.put_i64_le(revoked.producer_id);
+                out.put_i64_le(revoked.first_offset);
+                out.put_i64_le(revoked.marker_offset);
+            }
+        }
         out.put_u32_le(self.removed.len() as u32);
         self.removed.iter().for_each(|id| out.put_i64_le(*id));
         out.put_u32_le(self.known.len() as u32);
@@ -236,10 +280,18 @@ impl ProducerChanges {
     }
 
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<ProducerChanges> {
-        let is_snapshot = bytes.try_get_u8().ok()? != 0;
+        let flags = bytes.try_get_u8().ok()?;
+        let mut revoked = Vec::new();
+        for _ in 0..if flags & HAS_REVOKED == 0 { 0 } else { bytes.try_get_u32_le().ok()? } {
+            revoked.push(RevokedTransaction {
+                producer_id: bytes.try_get_i64_le().ok()?,
+                first_offset: bytes.try_get_i64_le().ok()?,
+                marker_offset: bytes.try_get_i64_le().ok()?,
+            });
+        }
         let removed = bytes.try_get_u32_le().ok()?;
         let removed = (0..removed).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
-        ProducerChanges { removed, ..ProducerChanges::new(is_snapshot, Vec::new()) }.with_known(bytes)
+        ProducerChanges { revoked, ..ProducerChanges::new(flags & IS_SNAPSHOT != 0, removed) }.with_known(bytes)
     }
 
     /// Decodes the format of checkpoint versions up to 3, which is always a full snapshot.
@@ -284,7 +336,8 @@ mod tests {
 
     #[test]
     fn round_trips_and_rejects_truncated_input() {
-        let state = changes(false, &[4, 5], &[(1, 2), (7, 1)]);
+        let mut state = changes(false, &[4, 5], &[(1, 2), (7, 1)]);
+        state.revoked.push(RevokedTransaction { producer_id: 7, first_offset: 2, marker_offset: 9 });
         let mut bytes = Vec::new();
         state.encode(&mut bytes);
         assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));

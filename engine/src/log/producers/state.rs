@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::aborted::AbortedTransaction;
+use super::aborted::{AbortedTransaction, RevokedTransaction};
 use super::cache::{LruHandle, ProducerMemory, ProducerStore};
 pub(crate) use super::changes::ProducerBatch;
 use super::changes::{Producer, ProducerChanges};
 use crate::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::{EndTransactionMarker, parse_marker};
+use crate::record::control::{EndTransactionMarker, is_revoking_marker, parse_marker};
 
 /// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +100,10 @@ struct ProducerTable {
     /// The ids of producers that were removed from memory but are still in the checkpoint on disk. The next checkpoint
     /// must record their removal.
     removed: Vec<i64>,
+    /// The revoked transactions, in marker order. Each arises from a restore or an unclean election, so they are few.
+    revoked: Vec<RevokedTransaction>,
+    /// The markers of `revoked` below this offset are in segments.
+    revoked_drained_end: i64,
 }
 
 impl ProducerStore for RefCell<ProducerTable> {
@@ -206,6 +210,16 @@ impl ProducerTable {
     fn first_open_offset(&self) -> Option<i64> {
         self.open.first_key_value().map(|(offset, _)| *offset)
     }
+
+    fn revoked_before(&self, offset: i64) -> Vec<RevokedTransaction> {
+        self.revoked.iter().copied().filter(|revoked| revoked.marker_offset < offset).collect()
+    }
+
+    /// Replaces the revoked transactions by `revoked`, whose markers are not in the journal.
+    fn set_revoked(&mut self, revoked: Vec<RevokedTransaction>) {
+        self.revoked_drained_end = revoked.last().map_or(0, |last| last.marker_offset + 1);
+        self.revoked = revoked;
+    }
 }
 
 fn next_sequence(last: i32) -> i32 {
@@ -214,8 +228,9 @@ fn next_sequence(last: i32) -> i32 {
 
 impl ProducerStates {
     /// Restores the producer state loaded from a checkpoint.
-    pub(in crate::log) fn restore(saved: ProducerChanges) -> ProducerStates {
+    pub(in crate::log) fn restore(mut saved: ProducerChanges) -> ProducerStates {
         let states = ProducerStates::default();
+        states.states.borrow_mut().set_revoked(std::mem::take(&mut saved.revoked));
         for (id, producer) in saved.into_known() {
             states.insert(id, &producer, Some(producer.clone()));
         }
@@ -224,7 +239,7 @@ impl ProducerStates {
 
     /// Rolls the producer state back after a log truncation. `known` is the state as of an earlier offset, and replaces
     /// all current state.
-    pub(in crate::log) fn reset_to(&mut self, known: ProducerChanges) {
+    pub(in crate::log) fn reset_to(&mut self, mut known: ProducerChanges) {
         if planted!(TruncationKeepsProducers) {
             return;
         }
@@ -236,6 +251,7 @@ impl ProducerStates {
             }
         }
         self.states.borrow_mut().open.clear();
+        self.states.borrow_mut().set_revoked(std::mem::take(&mut known.revoked));
         for (id, producer) in known.into_known() {
             self.insert(id, &producer, Some(producer.clone()));
         }
@@ -249,6 +265,7 @@ impl ProducerStates {
         for (id, slot) in &self.states.borrow().slots {
             slot.drained.iter().for_each(|drained| known.add(*id, drained.clone()));
         }
+        known.revoked = self.revoked_before(self.states.borrow().revoked_drained_end);
         known
     }
 
@@ -256,7 +273,46 @@ impl ProducerStates {
     pub(in crate::log) fn at_log_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         self.states.borrow().slots.iter().for_each(|(id, slot)| known.add(*id, slot.newest.clone()));
+        known.revoked = self.revoked_before(i64::MAX);
         known
+    }
+
+    /// Returns the part of the current state that stems from batches below `offset`. Applying the later batches to it
+    /// gives the same open transactions, with the same first offsets, as this state has.
+    ///
+    /// A transaction whose records are all below `decided` counts as ended (compaction K9).
+    pub(in crate::log) fn before(&self, offset: i64, decided: i64) -> ProducerChanges {
+        let mut known = ProducerChanges::default();
+        for (id, slot) in &self.states.borrow().slots {
+            if let Some(mut producer) = slot.newest.before(offset) {
+                producer.open_since.take_if(|_| slot.newest.last_offset < decided);
+                known.add(*id, Arc::new(producer));
+            }
+        }
+        known.revoked = self.revoked_before(offset);
+        known
+    }
+
+    /// Returns the revoked transactions whose markers are below `offset`.
+    pub(in crate::log) fn revoked_before(&self, offset: i64) -> Vec<RevokedTransaction> {
+        self.states.borrow().revoked_before(offset)
+    }
+
+    /// Returns the revoked transactions whose markers are at or above `offset`.
+    pub(crate) fn revoked_from(&self, offset: i64) -> Vec<RevokedTransaction> {
+        self.states.borrow().revoked.iter().copied().filter(|revoked| revoked.marker_offset >= offset).collect()
+    }
+
+    /// Forgets the revoked transactions whose records are all below `offset`, the log start offset over both tiers.
+    pub(in crate::log) fn forget_revoked_before(&mut self, offset: i64) {
+        self.states.borrow_mut().revoked.retain(|revoked| revoked.marker_offset >= offset);
+    }
+
+    /// Returns the producers whose open transaction began in `offsets`, each with the offset of its last record.
+    pub(in crate::log) fn open_since(&self, offsets: std::ops::Range<i64>) -> Vec<(ActiveProducer, i64)> {
+        let states = self.states.borrow();
+        let describe = |id: &i64| (states.slots[id].newest.describe(*id), states.slots[id].newest.last_offset);
+        states.open.range(offsets.start..offsets.end.max(offsets.start)).map(|(_, id)| describe(id)).collect()
     }
 
     /// Charges this partition's producer state to the budget `memory` instead of its current one. Evicts producers if
@@ -401,6 +457,11 @@ impl ProducerStates {
                 None
             }
         });
+        if let Some(CompletedTransaction { first_offset, marker_offset, .. }) = ended
+            && is_revoking_marker(batch)
+        {
+            self.states.borrow_mut().revoked.push(RevokedTransaction { producer_id, first_offset, marker_offset });
+        }
         self.memory.evict_to_limit();
         ended
     }
@@ -411,6 +472,9 @@ impl ProducerStates {
     /// Does nothing if the producer has been evicted from memory since the batch was appended.
     pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
+        if marker.is_some() {
+            self.states.borrow_mut().revoked_drained_end = base_offset + 1;
+        }
         if !self.contains(producer_id) {
             return;
         }
@@ -466,6 +530,7 @@ impl ProducerStates {
         let states = &mut *self.states.borrow_mut();
         let removed = std::mem::take(&mut states.removed);
         let mut changes = ProducerChanges::new(all_producers, if all_producers { Vec::new() } else { removed });
+        changes.revoked = states.revoked_before(states.revoked_drained_end);
         for (id, slot) in &mut states.slots {
             if let Some(drained) =
                 slot.drained.as_ref().filter(|_| all_producers || slot.saved != CheckpointStatus::Current)

@@ -334,6 +334,9 @@ impl Fetcher {
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
         let is_valid = || self.context.leads_in(id) == Some(leader_epoch) && offset <= log.borrow().log_start_offset();
         is_valid().then_some(())?;
+        if !log.borrow().has_remote_records() {
+            return Some(LogState::after_deletion(&mut log.borrow_mut(), offset).encode());
+        }
         let state = LogState::at(&self.context.io, &self.store.open_segments, &log, offset).await;
         if let Err(error) = &state
             && offset == log.borrow().log_start_offset()

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::Fetcher;
@@ -10,6 +11,7 @@ use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{ReadBounds, TimedOffset};
 use crate::protocol::ErrorCode;
+use crate::record::batches;
 use crate::remote::reader::RemoteRead;
 use crate::shard::message::ReadPart;
 use crate::shard::purgatory::PendingAwait;
@@ -27,6 +29,10 @@ impl Fetcher {
         if self.context.leads_in(id).is_none() {
             return ReadPart::rejected(ErrorCode::NotLeaderOrFollower);
         }
+        // The leader may be about to revoke a transaction among these records (TS17).
+        if read_committed && self.context.partitions.borrow()[&id].has_lost_markers() {
+            return ReadPart::rejected(ErrorCode::NotLeaderOrFollower);
+        }
         // The shard is in the middle of applying the image that has the offset.
         if !(pointer.start..pointer.end).contains(&bounds.offset) {
             return frame;
@@ -34,10 +40,22 @@ impl Fetcher {
         match self.remote.reader.read(id, &pointer, bounds) {
             RemoteRead::Records(records, _) if records.is_empty() => ReadPart { exceeds_limit: true, ..frame },
             RemoteRead::Records(records, _) if !read_committed => ReadPart { records, ..frame },
-            RemoteRead::Records(records, aborted_transactions) => ReadPart { records, aborted_transactions, ..frame },
+            RemoteRead::Records(records, mut aborted_transactions) => {
+                aborted_transactions.extend(self.revoked_among(id, bounds.offset, &records));
+                ReadPart { records, aborted_transactions, ..frame }
+            }
             RemoteRead::Loading => ReadPart { loading_offset: Some(bounds.offset), ..frame },
             RemoteRead::Failed(error) => ReadPart::rejected(self.remote.on_read_failed(id, bounds.offset, &error)),
         }
+    }
+
+    /// Returns the producer id and first offset of each revoked transaction that overlaps `records`, which were read
+    /// from `offset` (TS17).
+    fn revoked_among(&self, id: PartitionId, offset: i64, records: &[Bytes]) -> Vec<(i64, i64)> {
+        let revoked = self.context.partitions.borrow()[&id].log.borrow_mut().producers().revoked_from(offset);
+        let last_offset = || Some(batches(records.last()?).flatten().last()?.last_offset());
+        let overlapping = revoked.iter().filter(|it| Some(it.first_offset) <= last_offset());
+        overlapping.map(|it| (it.producer_id, it.first_offset)).collect()
     }
 
     /// Returns true if `offset` of the partition can be read only from the remote tier.

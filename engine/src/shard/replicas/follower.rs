@@ -14,6 +14,7 @@ use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
+use crate::metadata::features;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
@@ -22,6 +23,7 @@ use crate::shard::Shard;
 use crate::shard::context::ShardContext;
 use crate::shard::partition::Partition;
 use crate::shard::storage::housekeeping::Housekeeper;
+use crate::version::Version;
 
 /// A follower's next action after trying to append the batches that its leader sent.
 enum NextStep {
@@ -82,8 +84,6 @@ impl Shard {
         else {
             return not_ready;
         };
-        // Only a log that restarts at offset 0 needs no state from the leader.
-        let fallback_start = if append.has_remote_records { 0 } else { append.log_start };
         let log = partition.log.borrow();
         // A log that has lost records must not report its position to a leader until the lost part has been truncated,
         // where that is allowed.
@@ -94,7 +94,7 @@ impl Shard {
         if replicated.replica.is_unknown_to_leaders() && has_lost_some {
             if replicated.replica.may_discard_log() {
                 let at = log.first_corrupt_offset().unwrap_or(log.log_end_offset());
-                self.spawn_log_reset(id, replicated, LogReset::Truncate { at, fallback_start });
+                self.spawn_log_reset(id, replicated, LogReset::Truncate(at));
             }
             return not_ready;
         }
@@ -111,8 +111,8 @@ impl Shard {
         let (next, from) = match step {
             Step::Done => (NextStep::Done, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
-            Step::Truncate(at) => (start_reset(LogReset::Truncate { at, fallback_start }), None),
-            Step::Empty(start) if append.has_remote_records && start > 0 => {
+            Step::Truncate(at) => (start_reset(LogReset::Truncate(at)), None),
+            Step::Empty(start) if start > 0 && self.leader_has_log_state(append) => {
                 let (leader, leader_epoch) = (leader_link.broker(), append.leader_epoch);
                 (start_reset(LogReset::FromLeader { leader, leader_epoch, start }), None)
             }
@@ -150,6 +150,14 @@ impl Shard {
             (None, NextStep::Done) => self.follow_log_start(partition, append),
             (None, next) => next,
         }
+    }
+
+    /// Returns true if the sender of `append` answers requests for its log state (tiered storage TS15).
+    fn leader_has_log_state(&self, append: &Append) -> bool {
+        if planted!(CommitsUnlistedTransaction) {
+            return append.has_remote_records;
+        }
+        append.has_remote_records || features::version(&self.context.image()) >= Version::V3
     }
 
     /// Appends the leader's batches starting at offset `from`, until all are written or space runs out. Their

@@ -39,12 +39,10 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A change that a follower must make to its log before it can continue replicating.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum LogReset {
-    /// Truncate the follower's log to offset `at`. If that fails, empty the log and restart it at offset
-    /// `fallback_start`, provided that the replication protocol allows this replica to discard its records.
-    Truncate {
-        at: i64,
-        fallback_start: i64,
-    },
+    /// Truncate the follower's log to this offset. If that fails, empty the log, provided that the replication protocol
+    /// allows this replica to discard its records. It then restarts at offset 0, which needs no log state.
+    Truncate(i64),
+    /// Empty the log and restart it at this offset, without producers.
     Empty(i64),
     /// Empty the log and restart it at offset `start`, with the log state that the leader has there (TS15).
     FromLeader {
@@ -92,14 +90,14 @@ impl Shard {
         }
         let id = log.borrow().id;
         match reset {
-            LogReset::Truncate { at, fallback_start } => match self.truncator.truncate_one(id, at).await {
+            LogReset::Truncate(at) => match self.truncator.truncate_one(id, at).await {
                 Ok(_) if may_discard && log.borrow().is_suspended() => {
                     log.borrow_mut().accept_loss();
                     self.housekeeper.wait_for_checkpoint(log).await
                 }
                 Ok(_) => Ok(()),
                 Err(_) if may_discard && !self.context.is_shutting_down() => {
-                    self.empty_log(log, fallback_start, LogState::default()).await
+                    self.empty_log(log, 0, LogState::default()).await
                 }
                 Err(error) => Err(io::Error::other(error.name())),
             },
@@ -116,6 +114,13 @@ impl Shard {
                     id,
                     Request::LogState(LogStateRequest { id, leader_epoch, offset: start }),
                 );
+                // This replica may be the successor, and cannot lead while it waits.
+                let is_deposed = || {
+                    let image = self.context.image();
+                    let partition = image.partition(id.topic_id, id.partition);
+                    partition.is_none_or(|it| it.leader_epoch > leader_epoch).then_some(None)
+                };
+                let reply = or(reply, self.remote.applied.wait_until(is_deposed));
                 let state = match self.within_state_timeout(reply).await.flatten() {
                     Some(Reply::LogState(bytes)) => bytes.and_then(|bytes| LogState::decode(&bytes)),
                     _ => None,

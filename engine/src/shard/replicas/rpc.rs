@@ -1,7 +1,7 @@
 //! The wire format of inter-broker RPC requests and responses.
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
-//! The others repair corrupt data, give a new follower the state of a tiered log, apply a follower's throttle, and
+//! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, and
 //! measure consumer lag.
 
 use bytes::Bytes;

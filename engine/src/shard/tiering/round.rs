@@ -51,6 +51,15 @@ pub(super) struct Leadership {
 /// A round that follows the commit `sequence`.
 struct Round(Leadership, u64);
 
+impl Round {
+    /// Fails unless the round is current and the log still has `offset`. A read below the local start would skip to the
+    /// next segment.
+    fn check_log_from(&self, offset: i64) -> Result<(), RoundError> {
+        let has_offset = self.0.log.borrow().log_start_offset() <= offset;
+        (self.is_current() && has_offset).then_some(()).ok_or(RoundError::Obsolete)
+    }
+}
+
 impl RoundOwner for Round {
     fn is_current(&self) -> bool {
         let pointer = self.0.remote.pointer(self.0.id);
@@ -141,12 +150,18 @@ impl Leadership {
         let (start, mut end) = (self.next_start(&pointer), self.log.borrow().upload_start());
         let (mut writer, mut added, mut end_epoch) =
             (RoundWriter::new(&remote.client, &self.pool, round.clone(), id, &pointer), Vec::new(), pointer.end_epoch);
+        let mut end_state = None;
         for segment in self.segments_to_upload() {
-            if let Some(object) = self.upload(&mut writer, &round, end, &segment).await? {
+            if let Some((object, state)) = self.upload(&mut writer, &round, end, &segment).await? {
+                end_state = Some(state);
                 end = object.to;
                 end_epoch = self.log.borrow().leader_epochs().epoch_of(end - 1).ok_or(RoundError::Obsolete)?;
                 added.push(object);
             }
+        }
+        if let Some(state) = end_state {
+            let check = || round.check_log_from(end);
+            manifest.crossing = self.find_crossing(&state, end, &manifest.crossing, check).await?;
         }
         manifest.objects.append(&mut added);
         let manifest = Manifest {
@@ -203,19 +218,17 @@ impl Leadership {
         waiting.take_while(fits).take(MAX_ROUND_OBJECTS).copied().collect()
     }
 
-    /// Writes the object from `from` to the last batch of `segment`. Returns `None` if there is no such batch.
+    /// Writes the object from `from` to the last batch of `segment`, and returns it with the log state at its end.
+    /// Returns `None` if there is no such batch.
     async fn upload(
         &self,
         writer: &mut RoundWriter,
         round: &Round,
         from: i64,
         segment: &Segment,
-    ) -> Result<Option<Entry>, RoundError> {
+    ) -> Result<Option<(Entry, LogState)>, RoundError> {
         let (io, opened, log) = (&self.context.io, &self.store.open_segments, &self.log);
-        // A read below the local start would skip to the next segment.
-        let check = || {
-            (round.is_current() && log.borrow().log_start_offset() <= from).then_some(()).ok_or(RoundError::Obsolete)
-        };
+        let check = || round.check_log_from(from);
         let mut object = writer.begin_object(from);
         while object.end() < segment.end_offset {
             let (max_bytes, offsets) = (writer.prepare_append(&mut object).await?, object.end()..segment.end_offset);
@@ -238,10 +251,14 @@ impl Leadership {
         check()?;
         let received_s = if segment.received_s == 0 { io.wall_clock_s() } else { segment.received_s };
         let mut aborted = aborted?;
+        // Another unclean election may bring back a log with the whole transaction, so only the log state hides it.
+        let revoked = log.borrow_mut().producers().revoked_from(from);
+        aborted.retain(|it| revoked.iter().all(|revoked| revoked.marker_offset != it.last_offset));
         if planted!(AbortedByOwnMarkers) {
             aborted.retain(|it| it.last_offset < object.end());
         }
-        writer.end_object(object, aborted, &state?, received_s).await.map(Some)
+        let state = state?;
+        Ok(Some((writer.end_object(object, aborted, &state, received_s).await?, state)))
     }
 
     /// Deletes the partition's objects that no commit can name any more (TS13). Returns true if the store needs

@@ -8,17 +8,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::markers::lost_markers;
 use super::round::Leadership;
 use super::{RemoteTier, TierStatus};
 use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::{Class, Instant, YieldBudget};
 use crate::log::PartitionId;
-use crate::record::control::EndTransactionMarker;
 use crate::remote::client::LaneLimits;
 use crate::remote::memory::MemoryPool;
 use crate::remote::writer::RoundError;
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
+use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{ReplicaEvents, Upcall};
 
@@ -31,8 +32,6 @@ const URGENT_BYTES: u64 = 1 << 30;
 const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
 /// A partition that this broker begins to lead this soon after its start is swept at once.
 const STARTUP_PERIOD: Duration = Duration::from_mins(10);
-/// An upper bound on the size of a transaction marker.
-const MARKER_BYTES: usize = 128;
 const FROZEN: &str = "it is frozen, because the store may be newer than the metadata; run `corelog remote adopt`";
 
 /// The scheduler's state for a partition that this broker leads.
@@ -321,32 +320,32 @@ impl Uploader {
         Ok(())
     }
 
-    /// Ends the transactions whose markers the log has lost, as the last object's index has them ended (TS17).
+    /// Appends the markers that the log has lost, as the manifest has them (TS17).
     async fn restore_markers(&self, leadership: &Leadership) -> Result<(), RoundError> {
-        let (id, catalog) = (leadership.id, &self.remote.catalog);
-        while self.context.partitions.borrow().get(&id).is_some_and(|it| it.has_lost_markers()) {
-            let pointer = self.remote.pointer(id);
-            let index = match pointer.has_records() {
-                true => catalog.index(id, &catalog.object_at(id, &pointer, pointer.end - 1).await?).await?,
-                false => Rc::default(),
-            };
-            self.context.journal.wait_for_capacity(MARKER_BYTES).await;
+        let id = leadership.id;
+        if !self.context.partitions.borrow().get(&id).is_some_and(|it| it.has_lost_markers()) {
+            return Ok(());
+        }
+        let pointer = self.remote.pointer(id);
+        let manifest = match pointer.has_records() {
+            true => self.remote.catalog.manifest(id, &pointer).await?,
+            false => Rc::default(),
+        };
+        let with_partition = |action: &dyn Fn(&mut Partition)| {
             let mut partitions = self.context.partitions.borrow_mut();
             let partition = partitions.get_mut(&id).filter(|it| it.epoch_if_leader() == Some(leadership.epoch));
             let is_applied = leadership.log.borrow().remote().end == pointer.end && !self.context.is_shutting_down();
             let partition = partition.filter(|_| is_applied).ok_or(RoundError::Obsolete)?;
-            let marker = leadership.log.borrow_mut().producers_with_lost_markers().first().map(|producer| {
-                let mut aborted = index.aborted.iter().filter(|it| it.last_offset >= pointer.end);
-                EndTransactionMarker {
-                    committed: !aborted.any(|it| it.producer_id == producer.producer_id),
-                    producer_id: producer.producer_id,
-                    producer_epoch: producer.epoch,
-                    coordinator_epoch: producer.coordinator_epoch,
-                }
-            });
-            partition.restore_marker(&self.context.journal, marker, self.context.io.wall_clock_ms());
+            action(partition);
             self.replicas.get().records_appended(partition);
+            Ok::<(), RoundError>(())
+        };
+        with_partition(&|_| ())?;
+        let markers = lost_markers(&leadership.log.borrow(), &manifest.crossing, self.context.io.wall_clock_ms());
+        for marker in markers {
+            self.context.journal.wait_for_capacity(marker.len()).await;
+            with_partition(&|partition| partition.append_internal(&self.context.journal, &marker))?;
         }
-        Ok(())
+        with_partition(&|partition| partition.on_markers_restored())
     }
 }

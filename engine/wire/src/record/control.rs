@@ -3,18 +3,23 @@
 //! A marker is a batch of one record with the transactional and control bits and no sequence
 //! number. Key: version i16 = 0, type i16 (0 abort, 1 commit). Value: version i16 = 0, coordinator
 //! epoch i32. 78 bytes in all (Kafka's `MemoryRecords.withEndTransactionMarker`).
+//!
+//! A *revoking* marker is an abort marker whose record also has a header. Clients ignore that header.
 
 use thiserror::Error;
 
 use super::batch::{BatchView, NO_SEQUENCE};
 use super::builder::BatchBuilder;
 use super::compression::Codec;
-use super::record::{Malformed, Records};
+use super::record::{Malformed, Record, Records};
 
 /// Size in bytes of a transaction marker batch, as built by [`end_transaction_marker`].
 pub const MARKER_SIZE: usize = 78;
 
 const VERSION: i16 = 0;
+
+/// The key of the header that makes an abort marker a revoking one.
+const REVOKING_HEADER: &[u8] = b"corelog.revoked";
 
 /// The type of a control record (Kafka's `ControlRecordType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +85,25 @@ pub enum ControlError {
 /// Builds the control batch for a transaction marker. `timestamp` is the Unix time in milliseconds. The base offset and
 /// leader epoch are set on append.
 pub fn end_transaction_marker(marker: &EndTransactionMarker, timestamp: i64) -> Vec<u8> {
+    let batch = marker_with_headers(marker, timestamp, &[]);
+    assert_eq!(batch.len(), MARKER_SIZE, "a transaction marker must have a fixed size");
+    batch
+}
+
+/// Builds a marker that aborts a transaction although its coordinator may have committed it, because some of its
+/// records are lost. `marker.committed` is ignored.
+pub fn revoking_marker(marker: &EndTransactionMarker, timestamp: i64) -> Vec<u8> {
+    marker_with_headers(&EndTransactionMarker { committed: false, ..*marker }, timestamp, &[(REVOKING_HEADER, None)])
+}
+
+/// Returns true if `batch` was built by [`revoking_marker`].
+pub fn is_revoking_marker(batch: &BatchView<'_>) -> bool {
+    let has_header = |record: Record<'_>| record.headers().any(|(key, _)| key == REVOKING_HEADER);
+    matches!(control_record(batch), Ok((ControlRecordType::Abort, _)))
+        && Records::new(batch.records_section(), 1).next().is_some_and(|record| record.is_ok_and(has_header))
+}
+
+fn marker_with_headers(marker: &EndTransactionMarker, timestamp: i64, headers: &[(&[u8], Option<&[u8]>)]) -> Vec<u8> {
     let kind = if marker.committed { ControlRecordType::Commit } else { ControlRecordType::Abort };
     let mut key = [0; 4];
     key[..2].copy_from_slice(&VERSION.to_be_bytes());
@@ -91,10 +115,8 @@ pub fn end_transaction_marker(marker: &EndTransactionMarker, timestamp: i64) -> 
         .producer(marker.producer_id, marker.producer_epoch, NO_SEQUENCE)
         .transactional(true)
         .control(true);
-    builder.append(timestamp, Some(&key), Some(&value), &[]);
-    let batch = builder.finish();
-    assert_eq!(batch.len(), MARKER_SIZE, "a transaction marker must have a fixed size");
-    batch
+    builder.append(timestamp, Some(&key), Some(&value), headers);
+    builder.finish()
 }
 
 /// Returns the type of the record in a control batch.

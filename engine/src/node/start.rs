@@ -211,6 +211,17 @@ impl Core {
         let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
         let Resolution { journals, .. } = losses.resolve(config, &directories, &scan)?;
         let locations = scan.remove_strays(journals).await.map_err(StartError::io(scan_failed))?;
+        match scan.quarantine_unknown_logs().await {
+            Err(error) if !config.accept_loss => {
+                let error =
+                    StartError::io("cannot save the records of topics that the metadata log does not know")(error);
+                return Err(error.with_remedy("free disk space, or start with --accept-loss to discard these records"));
+            }
+            Err(error) => {
+                tracing::error!("discarding the records of topics that the metadata log does not know: {error}")
+            }
+            Ok(()) => {}
+        }
         directories.set_cluster_id(&image.cluster_id);
         directories.record_startup(io, data_dirs).await;
         journal_dir

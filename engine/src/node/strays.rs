@@ -13,8 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::io::Io;
+use super::data_dir::quarantine_dir;
+use crate::io::buffer::Buffer;
 use crate::io::fault::retry_on_exhaustion;
+use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 use crate::log::maintenance::relocation::parse_staging_name;
 use crate::log::partition::directory::{self, DirContents, PartitionMetadataFile, fallback_name, parse_fallback_name};
@@ -188,6 +190,42 @@ impl<'a> DirScan<'a> {
             }
         }
         Ok(locations)
+    }
+
+    /// Saves the batches that only the journals hold for partitions of which the metadata log has no record, not even a
+    /// deletion. Startup is about to recycle the journals, and the metadata log may be an older copy.
+    ///
+    /// # Errors
+    /// If the batches cannot be saved.
+    pub(super) async fn quarantine_unknown_logs(&self) -> io::Result<()> {
+        let image = self.image;
+        let dir = quarantine_dir(&self.data_dirs[0]);
+        for (id, log) in &self.recovered.logs {
+            if image.has_partition(id.topic_id, id.partition) || image.deleted.contains(&id.topic_id) {
+                continue;
+            }
+            let mut chunks = log.steps.iter().filter_map(|step| match step {
+                ReplayStep::Bytes(entry, bytes) => Some((entry.base_offset, bytes)),
+                _ => None,
+            });
+            let Some((base_offset, first)) = chunks.next() else { continue };
+            let mut batches = first.to_vec();
+            chunks.for_each(|(_, bytes)| batches.extend_from_slice(bytes));
+            let path = dir.join(format!("{}-{}-{base_offset:020}.log", id.topic_id, id.partition));
+            let mut buffer = Buffer::copy_of(&batches);
+            buffer.pad_to_block();
+            let file = self.io.open(&path, OpenMode::Create).await?;
+            file.write_at(0, buffer.freeze()).await?;
+            file.truncate(batches.len() as u64).await?;
+            file.sync().await?;
+            self.io.sync_dir(&dir).await?;
+            tracing::error!(
+                path = %path.display(),
+                "the journal has records of a partition that the metadata log does not know; the records are saved in \
+                 this file and are not served. Delete the file if the topic is no longer needed"
+            );
+        }
+        Ok(())
     }
 
     /// Returns true if this broker will copy partition `id` from an electable replica, and is not electable itself.

@@ -693,6 +693,35 @@ fn stale_metadata_log_does_not_delete_topics() {
     run.check(true).expect("no acknowledged data is lost");
 }
 
+/// The same happens without a refusal in a cluster whose quorum was rebuilt from a voter that missed the topic.
+#[test]
+fn journal_records_of_an_unknown_topic_are_quarantined() {
+    let mut run = run_before_first_checkpoint();
+    run.crash(CrashKind::Kill);
+    let world = run.cluster.world.clone();
+    let broker = run.cluster.broker;
+    let mirrors = ["@metadata/log-a", "@metadata/log-b"].map(|mirror| Path::new(DATA_DIR).join(mirror));
+    let older = mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("the mirror exists"));
+    run.start_without_faults().expect("the broker starts without faults");
+    run.step(Create("new", 1, NO_ROLL_MS)).expect("the topic is created");
+    run.step(Append("new", 0, 1, 100)).expect("the append succeeds");
+    run.crash(CrashKind::Kill);
+    mirrors.iter().zip(&older).for_each(|(mirror, content)| world.put_file(broker, mirror, content));
+    run.cluster.start(2, true);
+    assert!(world.run_until(STEP_TIMEOUT, || run.cluster.is_ready()));
+    run.crash(CrashKind::PowerLoss);
+    let is_saved = |path: &Path| {
+        path.starts_with(Path::new(DATA_DIR).join("@quarantine")) && path.extension().is_some_and(|it| it == "log")
+    };
+    let saved: Vec<_> = world.files(broker).into_iter().filter(|(path, _)| is_saved(path)).collect();
+    assert_eq!(saved.len(), 1, "the only copy of the records was discarded");
+    let bytes = world.file_content(broker, &saved[0].0).expect("the file exists");
+    assert_eq!(
+        engine::record::batches(&bytes).map(|batch| batch.is_ok_and(|it| it.crc_ok())).collect::<Vec<_>>(),
+        [true]
+    );
+}
+
 /// Regression test: startup always failed if corruption hit the only commit groups that listed a partition whose
 /// records were already in a segment.
 #[test]

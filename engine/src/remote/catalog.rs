@@ -35,7 +35,7 @@ pub(crate) struct Catalog {
 }
 
 fn malformed(name: &str) -> StoreError {
-    StoreError::new(StoreErrorKind::Corrupt, format!("{name} is malformed, or has the format of a newer version"))
+    StoreError::new(StoreErrorKind::Corrupt, format!("{name} is malformed, or has the format of another version"))
 }
 
 impl Catalog {

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use engine::io::sim::store::SimStore;
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Io, Stream};
+use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
 use engine::node::{BypassPolicy, MaxDisk};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use engine::protocol::{Decoder, Encoder, Message, Request, RequestHeader, ResponseHeader, Uuid, next_frame};
@@ -29,6 +31,11 @@ impl TestBroker {
 
     /// Like `new`, with a total memory budget of `memory_bytes`.
     pub(crate) fn with_memory(seed: u64, memory_bytes: u64, configs: &[(&str, &str)]) -> TestBroker {
+        TestBroker::with_store(seed, memory_bytes, configs, None)
+    }
+
+    /// Like `with_memory`, with a store for tiered storage.
+    pub(crate) fn with_store(seed: u64, memory_bytes: u64, configs: &[(&str, &str)], store: Option<SimStore>) -> TestBroker {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let options = BrokerOptions {
             journal_bytes: JOURNAL_BYTES / SHARDS,
@@ -41,6 +48,7 @@ impl TestBroker {
             data_dirs: 1,
         };
         let broker = TestBroker(Cluster::new(seed, Faults::none(), options, Rc::default()));
+        broker.0.remote_store.replace(store);
         broker.start();
         broker
     }
@@ -77,6 +85,18 @@ impl TestBroker {
     /// Advances the simulation by `duration`.
     pub(crate) fn run_for(&self, duration: Duration) {
         self.0.world.run_for(duration);
+    }
+
+    /// Returns the names of the objects in the store that contain `text`.
+    pub(crate) fn objects(&self, text: &str) -> Vec<String> {
+        let store = self.0.remote_store.borrow().clone().expect("the broker has a store");
+        store.with_objects(self.0.world.now(), |all| all.keys().filter(|name| name.contains(text)).cloned().collect())
+    }
+
+    /// Returns the broker's response to `corelog remote status`.
+    pub(crate) fn remote_status(&self) -> serde_json::Value {
+        let status = self.0.on_core(async |core| RemoteAdmin::new(&core).serve(RemoteRequest::Status).await);
+        serde_json::from_slice(&status.expect("the broker reports its status")).expect("the status is JSON")
     }
 
     /// Counts the broker's files whose path ends with `suffix`.

@@ -19,3 +19,4 @@ mod internal_topics;
 mod limits;
 mod order;
 mod share_groups;
+mod tiered;

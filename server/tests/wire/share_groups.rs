@@ -3,6 +3,7 @@
 mod lag;
 mod limits;
 mod locks;
+mod tiered;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -77,8 +77,8 @@ fn segments_before_log_start_are_removed() {
 }
 
 #[test]
-fn max_timestamp_lookup_includes_deleted_records() {
-    // As in Kafka 4.1.0, the max-timestamp lookup returns a deleted record for as long as its segment exists.
+fn max_timestamp_lookup_omits_deleted_records() {
+    // Kafka 4.1.0 returns a deleted record for as long as its segment exists.
     let broker = TestBroker::new(11, &[]);
     for run in 0..2 {
         broker.run_client(move |io, address| async move {
@@ -98,13 +98,13 @@ fn max_timestamp_lookup_includes_deleted_records() {
             let mut newest = earliest("t");
             newest.topics[0].partitions[0].timestamp = -3;
             let mut reported = Vec::new();
-            for before in [0, 1] {
+            for before in [0, 1 + 2 * run] {
                 assert_eq!(deleted(&mut client, "t", before).await.0, 0);
                 let response = client.request(&newest, 7).await;
                 let partition = &response.topics[0].partitions[0];
                 reported.push((partition.offset, partition.timestamp));
             }
-            assert_eq!(reported, [(0, 4000); 2]);
+            assert_eq!(reported, if run == 0 { [(0, 4000), (2, 3000)] } else { [(2, 3000), (3, 2000)] });
         });
         // After a restart the records are in a segment.
         broker.restart();

@@ -1,0 +1,96 @@
+//! A consumer gets its evicted records however seldom it fetches (TS19).
+
+use engine::io::sim::store::{StoreMethod, StoreMode};
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::fetch::FetchRequest;
+
+use super::{EVICTED, Fetched, Tiered, fetch_request, secs};
+
+/// Returns a broker with three evicted records in the topic `old`, and a local one in the topic `live`.
+fn old_and_live() -> Tiered {
+    let tiered = Tiered::new();
+    tiered.create("old", 1, EVICTED);
+    tiered.create("live", 1, &[]);
+    tiered.produce("old", 0, &[1, 2, 3], 10);
+    tiered.produce("live", 0, &[1], 10);
+    tiered.await_eviction("old", 3);
+    tiered
+}
+
+fn both() -> FetchRequest<'static> {
+    fetch_request(&[("live", 0, 0), ("old", 0, 0)])
+}
+
+#[test]
+fn a_fetch_with_local_records_also_returns_evicted_ones() {
+    for isolation_level in [0, 1] {
+        let (fetched, _) = old_and_live().fetch(FetchRequest { isolation_level, ..both() });
+        assert_eq!(fetched, [Fetched { error: 0, end: Some(1) }, Fetched { error: 0, end: Some(3) }]);
+    }
+}
+
+#[test]
+fn a_slow_consumer_advances_although_the_store_is_slower_than_its_fetch() {
+    for interval in [15, 90] {
+        let tiered = old_and_live();
+        tiered.store.set_mode(StoreMode::Slow(secs(1)));
+        assert_eq!(tiered.fetch(both()).0[1].end, None);
+        tiered.broker.run_for(secs(interval));
+        assert_eq!(tiered.fetch(both()).0[1].end, Some(3), "after {interval} s");
+    }
+}
+
+#[test]
+fn evicted_records_do_not_wait_for_min_bytes() {
+    let request = FetchRequest { min_bytes: 1 << 20, max_wait_ms: 20_000, ..fetch_request(&[("old", 0, 0)]) };
+    let (fetched, time) = old_and_live().fetch(request);
+    assert!(fetched[0].end == Some(3) && time < secs(1), "{fetched:?} after {time:?}");
+}
+
+#[test]
+fn a_slow_consumer_gets_more_partitions_than_the_cache_holds() {
+    const PARTITIONS: i32 = 12;
+    let tiered = Tiered::with_memory(64 << 20);
+    tiered.create("old", PARTITIONS, EVICTED);
+    tiered.create("live", 1, &[]);
+    tiered.produce("live", 0, &[1], 10);
+    (0..PARTITIONS).for_each(|partition| tiered.produce("old", partition, &[1], 800_000));
+    tiered.await_eviction("old", 1);
+    let mut positions: Vec<_> = (0..PARTITIONS).map(|partition| ("old", partition, 0)).collect();
+    while !positions.is_empty() {
+        let (fetched, _) = tiered.fetch(fetch_request(&[&positions[..], &[("live", 0, 0)]].concat()));
+        let before = positions.len();
+        let mut results = fetched.iter();
+        positions.retain(|_| results.next().is_some_and(|it| it.end.is_none()));
+        assert!(positions.len() < before, "no partition has advanced: {fetched:?}");
+        tiered.broker.run_for(secs(8));
+    }
+}
+
+#[test]
+fn a_hung_store_hardly_delays_the_local_partitions_of_a_fetch() {
+    let tiered = old_and_live();
+    tiered.store.set_mode(StoreMode::Hung);
+    let mut total = secs(0);
+    for _ in 0..40 {
+        let (fetched, time) = tiered.fetch(both());
+        assert_eq!(fetched[0].end, Some(1));
+        total += time;
+        tiered.broker.run_for(secs(1));
+    }
+    assert!(total < secs(2), "{total:?}");
+}
+
+#[test]
+fn a_slow_consumer_learns_that_the_store_refuses_its_records() {
+    let tiered = old_and_live();
+    tiered.refuse(StoreMethod::Get, ".log.");
+    let has_failed = (0..4).any(|_| {
+        tiered.broker.run_for(secs(20));
+        tiered.fetch(both()).0[1].error == ErrorCode::KafkaStorageError.code()
+    });
+    assert!(has_failed);
+    tiered.store.set_refusal(None);
+    tiered.broker.run_for(secs(20));
+    assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: Some(3) });
+}

@@ -373,6 +373,40 @@ pub struct RemoteStats {
     pub lag_seconds: Gauge,
     /// The partitions that are frozen, or whose last upload or deletion failed.
     pub stalled_partitions: Gauge,
+    /// The reason why each [`RemoteTask`] keeps failing, if it does.
+    failures: Mutex<[Option<String>; 3]>,
+}
+
+/// The work on the remote store whose failure does not stall a partition.
+#[derive(Debug, Clone, Copy)]
+pub enum RemoteTask {
+    /// Reading evicted records for consumers.
+    Read,
+    /// Deleting the objects of deleted topics.
+    Purge,
+    /// Writing backups and deleting old ones.
+    Backup,
+}
+
+impl RemoteStats {
+    fn locked_failures(&self) -> std::sync::MutexGuard<'_, [Option<String>; 3]> {
+        self.failures.lock().expect("the lock of the remote failures is not poisoned")
+    }
+
+    /// Records why `task` keeps failing, or with `None` that it works.
+    pub fn set_failure(&self, task: RemoteTask, reason: Option<String>) {
+        self.locked_failures()[task as usize] = reason;
+    }
+
+    /// Returns true if `task` keeps failing on this core.
+    pub fn is_failing(&self, task: RemoteTask) -> bool {
+        self.locked_failures()[task as usize].is_some()
+    }
+
+    /// Returns the reasons why tasks keep failing on this core.
+    pub fn failures(&self) -> Vec<String> {
+        self.locked_failures().iter().flatten().cloned().collect()
+    }
 }
 
 impl ReplicationStats {

@@ -218,7 +218,11 @@ impl Backend {
         {
             let (root, request) = (root.clone(), request.clone());
             let served = tokio::task::spawn_blocking(move || serve_directory(&root, &request));
-            if let Some(names) = served.await.map_err(unavailable)?.map_err(unavailable)? {
+            let to_store_error = |error: std::io::Error| match error.kind() {
+                std::io::ErrorKind::PermissionDenied => StoreError::new(StoreErrorKind::Denied, error.to_string()),
+                _ => unavailable(error),
+            };
+            if let Some(names) = served.await.map_err(unavailable)?.map_err(to_store_error)? {
                 return Ok(StoreResponse { names, ..response });
             }
         }

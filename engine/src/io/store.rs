@@ -59,7 +59,7 @@ pub enum StoreErrorKind {
     NotFound,
     /// The object does not match its checksum.
     Corrupt,
-    /// The store rejected the credentials.
+    /// The store rejected the credentials, or does not allow them this request.
     Denied,
     /// The store is unreachable, overloaded or too slow.
     Unavailable,
@@ -72,7 +72,7 @@ impl StoreErrorKind {
     pub const ALL: [StoreErrorKind; 5] =
         [Self::NotFound, Self::Corrupt, Self::Denied, Self::Unavailable, Self::WrongStore];
 
-    /// Returns true if the error concerns one object, and says nothing about the store as a whole.
+    /// Returns true if the store has served the request, but the object is missing or damaged.
     pub fn is_object_lost(self) -> bool {
         matches!(self, Self::NotFound | Self::Corrupt)
     }

@@ -81,6 +81,8 @@ pub enum ManifestChoice {
 pub struct BrokerStatus {
     /// The reason why the broker cannot use the store, if it cannot.
     pub store_error: Option<String>,
+    /// The reasons why reads, purges or backups keep failing on the broker.
+    pub failures: Vec<String>,
     /// The tiered partitions that the broker leads.
     pub partitions: Vec<TierStatus>,
     /// The tiered partitions of the cluster that have no leader, or that this broker cannot lead yet, as topic name and index.
@@ -144,7 +146,7 @@ pub struct RemoteAdmin {
 }
 
 impl RemoteAdmin {
-    /// Creates the service. It has its own store client, so a back-off of the uploads does not delay it.
+    /// Creates the service. It has its own store client, so it does not queue behind the uploads.
     pub fn new(core: &Core) -> RemoteAdmin {
         let client = StoreClient::new(core.io(), core.config().remote_store.clone(), Default::default(), |_| {});
         RemoteAdmin { core: core.clone(), client, pool: MemoryPool::new(core.memory_budget(), 0) }
@@ -158,7 +160,6 @@ impl RemoteAdmin {
         fn json(response: Result<impl Serialize, ApiError>) -> Result<Vec<u8>, ApiError> {
             Ok(serde_json::to_vec(&response?).expect("a response can be serialized"))
         }
-        self.client.end_backoff();
         if matches!(request, RemoteRequest::Status) {
             return json(self.status().await);
         }
@@ -227,11 +228,13 @@ impl RemoteAdmin {
 
     async fn status(&self) -> Result<BrokerStatus, ApiError> {
         let (mut partitions, image) = (Vec::new(), self.image());
+        let mut failures = Vec::new();
         for shard in 0..self.core.shards() {
-            let Some(Reply::RemoteStatus(own)) = self.core.request(shard, Request::RemoteStatus).await else {
+            let Some(Reply::RemoteStatus(own, reasons)) = self.core.request(shard, Request::RemoteStatus).await else {
                 return Err(stopping());
             };
             partitions.extend(own);
+            failures.extend(reasons);
         }
         let (mut leaderless, own) = (Vec::new(), self.core.config().node_id);
         let led: BTreeSet<_> = partitions.iter().map(|it: &TierStatus| (it.topic.as_str(), it.partition)).collect();
@@ -243,8 +246,13 @@ impl RemoteAdmin {
                 indexes.filter(|(index, state)| state.leader < 0 || state.leader == own && is_waiting(*index));
             leaderless.extend(indexes.map(|(index, _)| (topic.name.clone(), index)));
         }
-        let store_error = self.check_owner().await.err().map(|error| error.to_string());
-        Ok(BrokerStatus { store_error, partitions, leaderless })
+        // The check of the owner does without a listing if it must, but sweeps and backups do not.
+        let checked = async {
+            self.client.list(crate::remote::names::OWNERS, "").await?;
+            self.check_owner().await
+        };
+        let store_error = checked.await.err().map(|error| error.to_string());
+        Ok(BrokerStatus { store_error, failures, partitions, leaderless })
     }
 
     fn find(&self, topic: &str, partition: i32) -> Result<(PartitionId, RemotePointer), ApiError> {

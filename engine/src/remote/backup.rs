@@ -136,7 +136,7 @@ pub(crate) fn time_of(name: &str) -> Option<i64> {
     time.parse().ok().filter(|_| u64::from_str_radix(nonce, 16).is_ok())
 }
 
-/// Adds a backup to `directory`, and deletes the oldest. An empty backup is written only to supersede another.
+/// Adds a backup to `directory`. An empty backup is written only to supersede another.
 pub(crate) async fn write(
     client: &StoreClient,
     directory: &str,
@@ -150,11 +150,14 @@ pub(crate) async fn write(
     // The previous writer's clock may have been ahead.
     let after_newest = names.iter().filter_map(|name| time_of(name)).map(|time| time.saturating_add(1));
     let time = after_newest.fold(client.io().wall_clock_ms(), i64::max);
-    client.put_verified(&format!("{directory}/{time:020}-{:016x}", client.io().random_u64()), sealed).await?;
-    for name in names.iter().rev().skip(KEPT - 1) {
-        client.delete(name.clone()).await?;
-    }
-    Ok(())
+    client.put_verified(&format!("{directory}/{time:020}-{:016x}", client.io().random_u64()), sealed).await
+}
+
+/// Deletes the oldest backups in `directory`.
+pub(crate) async fn prune(client: &StoreClient, directory: &str) -> Result<(), StoreError> {
+    let mut names = client.list_all(directory).await?;
+    names.truncate(names.len().saturating_sub(KEPT));
+    client.delete_all(names, |_| true).await
 }
 
 /// Returns the newest intact backup in `directory` with its time, or `None` if the directory has no backup.

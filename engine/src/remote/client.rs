@@ -1,9 +1,10 @@
-//! One core's requests to the object store: deadlines, concurrency limits, rate limits, back-off and metrics (TS28).
+//! One core's requests to the object store: deadlines, concurrency limits, rate limits and metrics (TS28).
 //!
-//! A request is tried once; its caller decides whether to repeat it. After a failure, all of the core's requests back
-//! off together and run one at a time, until one succeeds.
+//! A request is tried once, and its failure does not affect any other request, because a store may refuse one kind of
+//! request or one object. The caller decides whether to repeat it, with its own [`Backoff`](super::backoff::Backoff).
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use super::manifest::{Checksum, unseal};
 use super::names;
 use crate::io::local::{FifoLock, Notify};
 use crate::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
-use crate::io::{Instant, Io, SharedRateLimiter};
+use crate::io::{Io, SharedRateLimiter};
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// The time that [`StoreClient::delete_all`] may spend on deletions that fail.
+const MAX_FAILED_DELETION_TIME: Duration = Duration::from_secs(1);
 /// The maximum size of an object that is read without knowing its length.
 const MAX_SEALED_BYTES: u64 = 256 << 20;
 
@@ -34,7 +35,7 @@ pub(crate) struct LaneLimits {
     pub bytes_per_second: f64,
 }
 
-/// The requests of one kind. Reads, writes and deletions do not wait for each other.
+/// The requests of one kind. Different kinds do not wait for each other.
 struct Lane {
     limits: Cell<LaneLimits>,
     in_flight: Cell<usize>,
@@ -55,12 +56,10 @@ pub(crate) struct StoreClient {
     io: Io,
     /// `None` if this node was started without a store.
     store: Option<Arc<dyn ObjectStore>>,
-    /// For writes, reads, and listings with deletions.
-    lanes: [Lane; 3],
-    /// The current back-off, which is zero while the store works, and the time at which it ends.
-    backoff: Cell<(Duration, Instant)>,
+    /// For writes, reads, listings and deletions.
+    lanes: [Lane; 4],
     changed: Notify,
-    /// Called with each error that concerns the whole store.
+    /// Called with each error other than a missing or corrupt object.
     report: Box<dyn Fn(&StoreError)>,
 }
 
@@ -79,15 +78,8 @@ impl StoreClient {
             rate_limiter,
             queue: FifoLock::default(),
         };
-        let (lanes, report) = ([writes, reads, Arc::default()].map(lane), Box::new(report));
-        Rc::new(StoreClient {
-            io: io.clone(),
-            store,
-            lanes,
-            backoff: Cell::default(),
-            changed: Notify::default(),
-            report,
-        })
+        let (lanes, report) = ([writes, reads, Arc::default(), Arc::default()].map(lane), Box::new(report));
+        Rc::new(StoreClient { io: io.clone(), store, lanes, changed: Notify::default(), report })
     }
 
     pub(crate) fn io(&self) -> &Io {
@@ -102,15 +94,9 @@ impl StoreClient {
         self.store.as_ref().is_some_and(|store| store.needs_read_back())
     }
 
-    /// Lets the next request start at once, whatever has failed before.
-    pub(crate) fn end_backoff(&self) {
-        self.backoff.take();
-        self.changed.notify();
-    }
-
-    /// Sets the limits of writes, reads and deletions.
-    pub(crate) fn set_limits(&self, limits: [LaneLimits; 3]) {
-        self.lanes.iter().zip(limits).for_each(|(lane, limits)| lane.limits.set(limits));
+    /// Sets the limits of writes, reads and deletions. Listings have the same limits as deletions.
+    pub(crate) fn set_limits(&self, [writes, reads, deletions]: [LaneLimits; 3]) {
+        self.lanes.iter().zip([writes, reads, deletions, deletions]).for_each(|(lane, limits)| lane.limits.set(limits));
     }
 
     /// Writes an object, unless `may_start` returns false once it is the request's turn.
@@ -185,8 +171,36 @@ impl StoreClient {
     }
 
     pub(crate) async fn delete(&self, name: String) -> Result<(), StoreError> {
-        let _in_flight = self.wait_for_turn(&self.lanes[2], 0).await;
+        let _in_flight = self.wait_for_turn(&self.lanes[3], 0).await;
         self.run(StoreRequest::Delete { name }, 0).await.map(drop)
+    }
+
+    /// Deletes the objects `names`, for as long as `may_delete` holds for the next one.
+    ///
+    /// A failure does not end the work, unless the failures have taken too long. The work then continues at a random
+    /// object, so that repeated calls reach every object however many the store refuses.
+    ///
+    /// # Errors
+    /// The first failure. The caller must find the remaining objects again later.
+    pub(crate) async fn delete_all(
+        &self,
+        names: Vec<String>,
+        may_delete: impl Fn(&str) -> bool,
+    ) -> Result<(), StoreError> {
+        let mut names = VecDeque::from(names);
+        let mut result = Ok(());
+        let mut failed_time = Duration::ZERO;
+        while let Some(name) =
+            names.pop_front().filter(|name| failed_time < MAX_FAILED_DELETION_TIME && may_delete(name))
+        {
+            let began = self.io.now();
+            if let Err(error) = self.delete(name).await {
+                failed_time += self.io.now().since(began);
+                names.rotate_left(self.io.random_u64() as usize % names.len().max(1));
+                result = result.and(Err(error));
+            }
+        }
+        result
     }
 
     /// Writes the owner marker `marker`.
@@ -201,8 +215,15 @@ impl StoreClient {
     }
 
     /// Checks that the store has the owner marker `marker`, if one is given, and none of another cluster (TS6).
+    ///
+    /// If the store denies the listing, a readable marker suffices, because a restore deletes the previous owner's.
     pub(crate) async fn check_owner(&self, cluster_id: &str, marker: Option<&str>) -> Result<(), StoreError> {
-        let (markers, _) = self.list(names::OWNERS, "").await?;
+        let (markers, _) = match (self.list(names::OWNERS, "").await, marker) {
+            (Err(error), Some(marker)) if error.kind == StoreErrorKind::Denied => {
+                return self.get_one(marker, 0, Checksum::of(cluster_id.as_bytes())).await.map(drop).map_err(|_| error);
+            }
+            (listed, _) => listed?,
+        };
         let own = format!("{}/{cluster_id}.", names::OWNERS);
         let problem = match (markers.iter().find(|name| !name.starts_with(&own)), marker) {
             (Some(other), _) => format!(
@@ -221,27 +242,18 @@ impl StoreClient {
     async fn wait_for_turn<'a>(&'a self, lane: &'a Lane, bytes: usize) -> InFlight<'a> {
         let _turn = lane.queue.lock().await;
         lane.rate_limiter.acquire(&self.io, bytes as u64, || lane.limits.get().bytes_per_second).await;
-        loop {
-            let (seen, (backoff, retry_at)) = (self.changed.generation(), self.backoff.get());
-            if self.io.now() < retry_at {
-                or(self.io.sleep_until(retry_at), self.changed.notified_since(seen)).await;
-            } else if lane.in_flight.get() < if backoff.is_zero() { lane.limits.get().concurrency } else { 1 } {
-                break;
-            } else {
-                self.changed.notified_since(seen).await;
-            }
-        }
+        self.changed.wait_until(|| (lane.in_flight.get() < lane.limits.get().concurrency).then_some(())).await;
         lane.in_flight.update(|count| count + 1);
         InFlight(lane, &self.changed)
     }
 
     async fn run(&self, request: StoreRequest, bytes: usize) -> Result<StoreResponse, StoreError> {
         let stats = &self.io.stats().remote;
-        let stats = match request {
-            StoreRequest::Put { .. } => &stats.put,
-            StoreRequest::Get { .. } => &stats.get,
-            StoreRequest::List { .. } => &stats.list,
-            StoreRequest::Delete { .. } => &stats.delete,
+        let (stats, action) = match &request {
+            StoreRequest::Put { name, .. } => (&stats.put, format!("write {name}")),
+            StoreRequest::Get { name, .. } => (&stats.get, format!("read {name}")),
+            StoreRequest::List { directory, .. } => (&stats.list, format!("list {directory}/")),
+            StoreRequest::Delete { name } => (&stats.delete, format!("delete {name}")),
         };
         let unavailable = |reason| Err(StoreError::new(StoreErrorKind::Unavailable, reason));
         let (began, timeout) = (self.io.now(), TIMEOUT + Duration::from_secs(bytes as u64 >> 18));
@@ -255,22 +267,13 @@ impl StoreClient {
         };
         stats.time.record(self.io.now().since(began));
         stats.bytes.add(if result.is_ok() { bytes as u64 } else { 0 });
-        match &result {
-            Err(error) if !error.kind.is_object_lost() => self.back_off(began, error),
-            _ => self.backoff.set(Default::default()),
-        }
-        result.map_err(|error| self.count(error))
-    }
-
-    /// Doubles the back-off, unless the failed request began before the current back-off ended.
-    fn back_off(&self, began: Instant, error: &StoreError) {
-        let (backoff, retry_at) = self.backoff.get();
-        if began >= retry_at {
-            let backoff = (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-            let jittered = backoff / 2 + backoff / 2_000 * (self.io.random_u64() % 1_000) as u32;
-            self.backoff.set((backoff, self.io.now() + jittered));
-        }
-        (self.report)(error);
+        result.map_err(|error| {
+            let error = self.count(StoreError::new(error.kind, format!("cannot {action}: {error}")));
+            if !error.kind.is_object_lost() {
+                (self.report)(&error);
+            }
+            error
+        })
     }
 
     fn count(&self, error: StoreError) -> StoreError {

@@ -5,6 +5,7 @@
 //! `engine/docs/tiered-storage.md` has the rules, TS1 to TS28. This module knows nothing about leaders or clients.
 
 pub(crate) mod adoption;
+pub(crate) mod backoff;
 pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod client;

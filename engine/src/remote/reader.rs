@@ -1,21 +1,26 @@
-//! Reads records from the store through a cache, without making the reader wait (TS19, TS20).
+//! Reads records from the store through a cache (TS19, TS20).
 //!
 //! A read that misses starts a *load* and returns no records. The load outlives the request: it finds the object and its
 //! index, reserves memory, and reads one checksum range into a *block*. A block carries its aborted transactions, so it
 //! can be served after its index has left the cache. A reader that finishes a block starts larger loads of the following
 //! ones, from free memory only.
 //!
-//! Invariant: a block that a reader has asked for stays cached until it has been read once or has expired, so that readers
-//! make progress however small the cache is.
+//! Invariant: a reader's progress does not depend on how long a block stays cached. A fetch waits for the loads that it
+//! starts; see [`RemoteReader::prepare_reads`]. If that wait was too short and the block leaves the cache unread, the
+//! next fetch of the offset waits much longer.
+
+mod search;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::future::or;
 
+use super::backoff::Backoff;
 use super::catalog::Catalog;
 use super::client::StoreClient;
 use super::index::{ObjectIndex, RemoteChecksumRange};
@@ -24,14 +29,14 @@ use super::memory::{MemoryPool, PoolMemory};
 use super::names;
 use crate::io::local::{FifoLock, Notify};
 use crate::io::store::StoreError;
-use crate::io::{Class, Instant, LocalFuture, YieldBudget};
+use crate::io::{Class, Instant, LocalFuture};
 use crate::log::PartitionId;
-use crate::log::partition::reader::{ReadBounds, TimedOffset, first_in_batch};
+use crate::log::partition::reader::ReadBounds;
 use crate::log::partition::tail::BatchCollector;
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::memory::MemoryBudget;
 use crate::metadata::remote::RemotePointer;
-use crate::record::{Scratch, batches};
+use crate::record::batches;
 
 /// The cache's size, in 64ths of the core's memory.
 const CACHE_SHARES: usize = 4;
@@ -39,15 +44,31 @@ const CACHE_SHARES: usize = 4;
 const MAX_BLOCKS: usize = 2_048;
 const MAX_READ_AHEAD_BYTES: usize = 8 << 20;
 const READ_AHEAD_BLOCKS: usize = 4;
-/// How long a block is kept after it was loaded or last read.
-const BLOCK_LIFETIME: Duration = Duration::from_secs(5);
+/// How long after its last use a block counts as finished.
+const BLOCK_IDLE_TIME: Duration = Duration::from_secs(5);
+/// How long after its last use a block that has not been read to its end is kept, if no load needs its memory.
+const BLOCK_LIFETIME: Duration = Duration::from_mins(1);
+/// How long a new block cannot be evicted, so that the fetch that has waited for it can read it.
+const BLOCK_PROTECTION: Duration = Duration::from_secs(2);
 const MAX_LOADS: usize = 4_096;
-/// The pause after a failed load, before a read can start the next.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long a fetch waits for the load of an offset whose previous load was wasted. Clients wait 30 s for a response.
+const MAX_REPEATED_LOAD_WAIT: Duration = Duration::from_secs(10);
+/// How long after the last miss a load without a waiting fetch still waits for memory.
+const MAX_UNWANTED_TIME: Duration = Duration::from_secs(1);
+/// The interval at which a load that waits for memory looks for blocks that have become evictable with time.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the loads of an offset must have failed before its readers get an error (TS22).
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A series of failures is forgotten if no read has started another load for this long.
-const MAX_RETRY_GAP: Duration = Duration::from_secs(10);
+/// How many loads in a row must find an object missing or corrupt before its readers get an error.
+const MIN_LOSSES: u32 = 8;
+/// How long a failure describes the store. A later read first waits for the outcome of another load.
+const FAILURE_VALIDITY: Duration = Duration::from_secs(10);
+/// How long the reads of an offset must have failed before the operator is told.
+const MIN_REPORTED_FAILURE_TIME: Duration = Duration::from_secs(5);
+/// How long the operator is told of a failure that no reader has repeated.
+const FAILURE_REPORT_TIME: Duration = Duration::from_mins(1);
+/// The offset in the key under which the failures of a partition's searches by time are recorded.
+const SEARCH_OFFSET: i64 = -1;
 
 /// A partition, the generation of its pointer, and an offset.
 type Key = (PartitionId, u32, i64);
@@ -72,10 +93,36 @@ struct Block {
     /// Each range with its bytes. Empty while the block is being loaded.
     ranges: Vec<(RemoteChecksumRange, Bytes)>,
     aborted: Vec<AbortedTransaction>,
-    is_read_ahead: bool,
+    /// The offset that a reader has missed, or `None` for a block that was read ahead.
+    missed_offset: Option<i64>,
     progress: Progress,
     last_use: Instant,
     _memory: PoolMemory,
+}
+
+impl Block {
+    /// Returns the progress that decides about the block's eviction. It rises while the block is not used.
+    fn eviction_rank(&self, now: Instant) -> Progress {
+        match (self.progress, now.since(self.last_use)) {
+            (Progress::Loading, _) => Progress::Loading,
+            (_, idle) if idle >= BLOCK_IDLE_TIME => Progress::Finished,
+            (Progress::Unread, idle) if idle >= BLOCK_PROTECTION => Progress::Prefetched,
+            (progress, _) => progress,
+        }
+    }
+}
+
+/// A running load, or a task that is starting read-ahead.
+struct Load {
+    began: Instant,
+    /// The time of the last read of the offset, if that read has missed.
+    last_miss: Option<Instant>,
+    /// True if the previous load of the offset has just failed.
+    is_retry: bool,
+    /// True if the previous load of the offset was wasted.
+    is_repeated: bool,
+    /// Each fetch that waits for the load holds a clone.
+    waiters: Rc<()>,
 }
 
 /// How far a block has been read. The further, the sooner it is evicted.
@@ -93,7 +140,19 @@ enum Progress {
 struct Failures {
     began: Instant,
     ended: Instant,
+    count: u32,
+    backoff: Backoff,
     error: StoreError,
+}
+
+impl Failures {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.since(self.ended) < FAILURE_VALIDITY
+    }
+
+    fn has_lasted(&self, time: Duration) -> bool {
+        self.ended.since(self.began) >= time && (self.count >= MIN_LOSSES || !self.error.kind.is_object_lost())
+    }
 }
 
 pub(crate) struct RemoteReader {
@@ -103,10 +162,14 @@ pub(crate) struct RemoteReader {
     pool: Rc<MemoryPool>,
     /// By first offset.
     blocks: RefCell<BTreeMap<Key, Block>>,
-    /// The offsets for which a load is running, and those from which a task is starting read-ahead. The value is
-    /// true if the last read of the offset has missed.
-    loads: RefCell<BTreeMap<Key, bool>>,
+    loads: RefCell<BTreeMap<Key, Load>>,
+    /// The offsets whose last load was wasted: its block left the cache unread, or it gave up waiting for memory.
+    wasted: RefCell<BTreeSet<Key>>,
     failures: RefCell<BTreeMap<Key, Failures>>,
+    /// True if the last load that ended has failed.
+    is_failing: Cell<bool>,
+    /// Lets one search at a time decompress a batch, because a producer can make the window large.
+    decompression: FifoLock,
     /// Orders the loads that wait for memory, which `waiting` counts.
     queue: FifoLock,
     waiting: Cell<usize>,
@@ -128,7 +191,10 @@ impl RemoteReader {
             pool: MemoryPool::new(budget, CACHE_SHARES),
             blocks: RefCell::default(),
             loads: RefCell::default(),
+            wasted: RefCell::default(),
             failures: RefCell::default(),
+            is_failing: Cell::new(false),
+            decompression: FifoLock::default(),
             queue: FifoLock::default(),
             waiting: Cell::new(0),
             changed: Notify::default(),
@@ -151,10 +217,10 @@ impl RemoteReader {
             let aborted = aborted.map(|it| (it.producer_id, it.first_offset)).collect();
             (block.progress, block.last_use) =
                 (if end < block.to { Progress::PartlyRead } else { Progress::Finished }, now);
-            Some((chunks, aborted, block.is_read_ahead || end >= block.to))
+            Some((chunks, aborted, block.missed_offset.is_none() || end >= block.to))
         });
-        self.loads.borrow_mut().entry(key).and_modify(|is_missed| *is_missed = !matches!(read, Some(Some(_))));
         if let Some(Some((chunks, aborted, is_sequential))) = read {
+            self.loads.borrow_mut().entry(key).and_modify(|load| load.last_miss = None);
             self.failures.borrow_mut().remove(&key);
             self.changed.notify();
             if is_sequential && self.waiting.get() == 0 && self.begin_load(key) {
@@ -162,12 +228,54 @@ impl RemoteReader {
             }
             return RemoteRead::Records(chunks, aborted);
         }
-        if read.is_none() && self.begin_load(key) {
-            self.client.io().spawn(Class::CatchUp, self.clone().load(key, *pointer));
-        }
+        self.load_if_missing(key, pointer);
+        let is_retrying = self.loads.borrow().get(&key).is_some_and(|load| load.is_retry);
         let failures = self.failures.borrow();
-        let lasting = failures.get(&key).filter(|it| it.ended.since(it.began) >= FAILURE_TIMEOUT);
+        let lasting =
+            failures.get(&key).filter(|it| it.has_lasted(FAILURE_TIMEOUT) && (is_retrying || it.is_recent(now)));
         lasting.map_or(RemoteRead::Loading, |it| RemoteRead::Failed(it.error.clone()))
+    }
+
+    /// Starts the loads that reads of `positions` need, and waits for them. Each position is a partition, its pointer
+    /// and an offset.
+    ///
+    /// A load is awaited until `max_wait` after its start, so a store that hangs delays only one of a consumer's fetches.
+    /// A load that follows a failed one is not awaited, and one that follows a wasted one is awaited for longer. If the
+    /// cache is full, the wait ends as soon as one position can be read, because only a read makes space.
+    pub(crate) async fn prepare_reads(
+        self: &Rc<Self>,
+        positions: &[(PartitionId, RemotePointer, i64)],
+        max_wait: Duration,
+    ) {
+        if planted!(SlowConsumerMissesBlock) {
+            return;
+        }
+        let io = self.client.io();
+        let mut keys = Vec::with_capacity(positions.len());
+        for (id, pointer, offset) in positions {
+            let key = (*id, pointer.generation, *offset);
+            self.load_if_missing(key, pointer);
+            keys.push(key);
+        }
+        let _waiters = self.join_loads(&keys);
+        let is_loaded = |key: &Key| self.with_block(*key, |block| block.progress != Progress::Loading) == Some(true);
+        let deadline_of = |key: &Key| {
+            let loads = self.loads.borrow();
+            let load =
+                loads.get(key).filter(|load| !load.is_retry && !is_loaded(key) && !self.has_just_failed(*key))?;
+            let is_long = load.is_repeated && !self.is_failing.get();
+            Some(load.began + if is_long { max_wait.max(MAX_REPEATED_LOAD_WAIT) } else { max_wait })
+        };
+        loop {
+            let seen = self.changed.generation();
+            let Some(deadline) = keys.iter().filter_map(deadline_of).find(|deadline| *deadline > io.now()) else {
+                return;
+            };
+            if self.waiting.get() > 0 && keys.iter().any(is_loaded) {
+                return;
+            }
+            or(self.changed.notified_since(seen), io.sleep_until(deadline)).await;
+        }
     }
 
     /// Waits until reading one of `offsets` again is worthwhile. Each is a partition, its generation and an offset.
@@ -176,47 +284,66 @@ impl RemoteReader {
             let is_queued = || self.loads.borrow().contains_key(key) || self.loads.borrow().len() >= MAX_LOADS;
             self.with_block(*key, |block| block.progress == Progress::Loading).unwrap_or_else(is_queued)
         };
+        let _waiters = self.join_loads(offsets);
         self.changed.wait_until(|| (!offsets.iter().all(is_loading)).then_some(())).await;
     }
 
-    /// Frees the blocks that have expired, and forgets the failures of offsets that are no longer read.
+    /// Frees the blocks that have expired.
     pub(crate) fn expire(&self) {
         let now = self.client.io().now();
-        self.blocks
-            .borrow_mut()
-            .retain(|_, it| it.progress == Progress::Loading || now.since(it.last_use) < BLOCK_LIFETIME);
-        let is_retried =
-            |key: &Key, it: &Failures| self.loads.borrow().contains_key(key) || now.since(it.ended) < MAX_RETRY_GAP;
-        self.failures.borrow_mut().retain(|key, it| is_retried(key, it));
+        let has_expired = |_: &Key, block: &mut Block| {
+            if planted!(SlowConsumerMissesBlock) {
+                return block.progress != Progress::Loading && now.since(block.last_use) >= BLOCK_IDLE_TIME;
+            }
+            let lifetime = if block.progress == Progress::Finished { BLOCK_IDLE_TIME } else { BLOCK_LIFETIME };
+            block.progress != Progress::Loading && now.since(block.last_use) >= lifetime
+        };
+        self.blocks.borrow_mut().extract_if(.., has_expired).for_each(|(key, block)| self.discard(key, block));
     }
 
-    /// Returns the first record in `offsets` that has a timestamp of at least `target` (TS21).
-    pub(crate) async fn find_by_time(
-        &self,
-        id: PartitionId,
-        pointer: &RemotePointer,
-        offsets: std::ops::Range<i64>,
-        target: i64,
-    ) -> Result<Option<TimedOffset>, StoreError> {
-        let (mut next, yield_budget) = (offsets.start, YieldBudget::new(self.client.io()));
-        while let Some(object) = self.catalog.find(id, pointer, next, target).await?.filter(|it| it.from < offsets.end)
-        {
-            let index = self.catalog.index(id, &object).await?;
-            for range in index.ranges_from(next).iter().filter(|range| range.max_timestamp >= target) {
-                let _memory = self.reserve(range.length as usize).await;
-                let bytes = self.get(id, &object, &[*range]).await?.remove(0);
-                let mut scratch = Scratch::new();
-                for batch in batches(&bytes).flatten().filter(|batch| batch.last_offset() >= offsets.start) {
-                    if let Some(found) =
-                        first_in_batch(&batch, target, offsets.start, &mut scratch, &yield_budget).await
-                    {
-                        return Ok(Some(found).filter(|found| found.offset < offsets.end));
-                    }
-                }
-            }
-            next = object.to;
+    /// Returns a partition whose reads keep failing, and the error.
+    pub(crate) fn lasting_failure(&self) -> Option<(PartitionId, StoreError)> {
+        let now = self.client.io().now();
+        let is_reported =
+            |it: &Failures| it.has_lasted(MIN_REPORTED_FAILURE_TIME) && now.since(it.ended) < FAILURE_REPORT_TIME;
+        self.failures.borrow().iter().find(|(_, it)| is_reported(it)).map(|(key, it)| (key.0, it.error.clone()))
+    }
+
+    /// Drops a block that has left the cache.
+    fn discard(&self, key: Key, block: Block) {
+        if let Some(offset) = block.missed_offset.filter(|_| block.progress == Progress::Unread) {
+            self.record_waste((key.0, key.1, offset));
         }
-        Ok(None)
+    }
+
+    fn record_waste(&self, key: Key) {
+        let mut wasted = self.wasted.borrow_mut();
+        // Most entries of a full set belong to readers that have left.
+        if wasted.len() >= 2 * MAX_LOADS {
+            wasted.clear();
+        }
+        wasted.insert(key);
+    }
+
+    fn has_just_failed(&self, key: Key) -> bool {
+        self.failures.borrow().get(&key).is_some_and(|it| it.is_recent(self.client.io().now()))
+    }
+
+    /// Keeps the running loads of `keys` from giving up, until the result is dropped.
+    fn join_loads(&self, keys: &[Key]) -> Vec<Rc<()>> {
+        let loads = self.loads.borrow();
+        keys.iter().filter_map(|key| Some(loads.get(key)?.waiters.clone())).collect()
+    }
+
+    fn load_if_missing(self: &Rc<Self>, key: Key, pointer: &RemotePointer) {
+        if self.with_block(key, |_| ()).is_some() {
+            return;
+        }
+        let io = self.client.io();
+        self.loads.borrow_mut().entry(key).and_modify(|load| load.last_miss = Some(io.now()));
+        if self.begin_load(key) {
+            io.spawn(Class::CatchUp, self.clone().load(key, *pointer));
+        }
     }
 
     /// Calls `action` with the block that covers the offset of `key`, if there is one.
@@ -228,7 +355,14 @@ impl RemoteReader {
 
     fn begin_load(&self, key: Key) -> bool {
         let mut loads = self.loads.borrow_mut();
-        loads.len() < MAX_LOADS && !loads.contains_key(&key) && loads.insert(key, true).is_none()
+        if loads.len() >= MAX_LOADS || loads.contains_key(&key) {
+            return false;
+        }
+        let began = self.client.io().now();
+        let is_retry = self.has_just_failed(key);
+        let is_repeated = self.wasted.borrow_mut().remove(&key);
+        loads.insert(key, Load { began, last_miss: Some(began), is_retry, is_repeated, waiters: Rc::default() });
+        true
     }
 
     fn end_load(&self, key: Key) {
@@ -243,13 +377,23 @@ impl RemoteReader {
             let (object, index) = self.locate(key, &pointer).await?;
             let ranges = &index.ranges_from(key.2)[..1];
             // Read-ahead may serve the reader meanwhile. A block that is never read would hold memory until it expires.
-            let is_served = || (!self.loads.borrow()[&key] || self.with_block(key, |_| ()).is_some()).then_some(None);
-            let reserved = async { Some(self.reserve(ranges[0].length as usize).await) };
-            let Some(memory) = or(self.changed.wait_until(is_served), reserved).await else { return Ok(()) };
-            match self.add_block(key, &index, ranges, memory, false) {
-                Some(block) => self.fill_block(block, &object, ranges).await,
-                None => Ok(()),
-            }
+            let is_served = || self.loads.borrow()[&key].last_miss.is_none() || self.with_block(key, |_| ()).is_some();
+            let is_unwanted = || {
+                let load = &self.loads.borrow()[&key];
+                Rc::strong_count(&load.waiters) == 1
+                    && load.last_miss.is_none_or(|at| io.now().since(at) >= MAX_UNWANTED_TIME)
+            };
+            let reserved = async {
+                let memory = self.reserve(ranges[0].length as usize, is_unwanted).await;
+                if memory.is_none() {
+                    self.record_waste(key);
+                }
+                memory
+            };
+            let served = self.changed.wait_until(|| is_served().then_some(None));
+            let Some(memory) = or(served, reserved).await else { return Ok(()) };
+            let Some(block) = self.add_block(key, &index, ranges, memory, Some(key.2)) else { return Ok(()) };
+            self.fill_block(block, &object, ranges).await
         };
         if let Err(mut error) = loaded.await {
             // In the wrong store, every object is missing.
@@ -258,25 +402,33 @@ impl RemoteReader {
             {
                 error = wrong_store;
             }
-            self.record_failure(key, began, error);
-            io.sleep(RETRY_DELAY).await;
+            self.is_failing.set(true);
+            io.sleep_until(self.record_failure(key, began, error)).await;
         } else {
             self.failures.borrow_mut().remove(&key);
         }
         self.end_load(key);
     }
 
-    /// Records the failure of a load that started at `began`. One damaged response at the end of an outage must not
-    /// count as a lost object, so the series starts again when the kind of failure changes.
-    fn record_failure(&self, key: Key, began: Instant, error: StoreError) {
+    /// Records the failure of a load that started at `began`, and returns the time for the next. One damaged response at
+    /// the end of an outage must not count as a lost object, so the series starts again when the kind of failure changes.
+    ///
+    /// A series does not end with time, or a consumer that seldom fetches would never get an error.
+    fn record_failure(&self, key: Key, began: Instant, error: StoreError) -> Instant {
+        let io = self.client.io();
         let mut all = self.failures.borrow_mut();
         let series = all.remove(&key).filter(|it| it.error.kind.is_object_lost() == error.kind.is_object_lost());
-        if all.len() < MAX_LOADS {
-            all.insert(
-                key,
-                Failures { began: series.map_or(began, |it| it.began), ended: self.client.io().now(), error },
-            );
+        let (began, count, mut backoff) =
+            series.map_or((began, 0, Backoff::default()), |it| (it.began, it.count, it.backoff));
+        backoff.extend(io, Backoff::MAX_FOR_CLIENTS);
+        if all.len() >= MAX_LOADS {
+            all.retain(|_, it| it.is_recent(io.now()));
         }
+        if all.len() < MAX_LOADS {
+            all.insert(key, Failures { began, ended: io.now(), count: count.saturating_add(1), backoff, error });
+        }
+        self.changed.notify();
+        backoff.until
     }
 
     /// Starts loading the blocks after the one with the offset of `key`. A failure is left to the read that needs them.
@@ -304,7 +456,7 @@ impl RemoteReader {
                 break;
             };
             memory.resize(bytes.max(self.min_block_bytes()));
-            let Some(block) = self.add_block(next, &index, &ranges, memory, true) else { break };
+            let Some(block) = self.add_block(next, &index, &ranges, memory, None) else { break };
             next.2 = ranges[ranges.len() - 1].to;
             let reader = self.clone();
             self.client
@@ -332,7 +484,7 @@ impl RemoteReader {
         index: &ObjectIndex,
         ranges: &[RemoteChecksumRange],
         memory: PoolMemory,
-        is_read_ahead: bool,
+        missed_offset: Option<i64>,
     ) -> Option<Key> {
         if self.with_block(key, |_| ()).is_some() {
             return None;
@@ -344,7 +496,7 @@ impl RemoteReader {
             to,
             ranges: Vec::new(),
             aborted,
-            is_read_ahead,
+            missed_offset,
             progress: Progress::Loading,
             last_use,
             _memory: memory,
@@ -360,9 +512,10 @@ impl RemoteReader {
         self.changed.notify();
         block.ranges = ranges.iter().copied().zip(loaded?).collect();
         block.to = block.ranges[block.ranges.len() - 1].0.to;
-        block.progress = if block.is_read_ahead { Progress::Prefetched } else { Progress::Unread };
+        block.progress = if block.missed_offset.is_some() { Progress::Unread } else { Progress::Prefetched };
         block.last_use = self.client.io().now();
         blocks.insert(key, block);
+        self.is_failing.set(false);
         Ok(())
     }
 
@@ -386,8 +539,9 @@ impl RemoteReader {
         self.pool.limit() / MAX_BLOCKS
     }
 
-    /// Waits for memory, behind all earlier loads.
-    async fn reserve(&self, bytes: usize) -> PoolMemory {
+    /// Waits for memory, behind all earlier loads. Once `is_unwanted` holds, takes only the memory of finished blocks, or
+    /// returns `None`. The loads of a reader that has left thus do not hold up the others.
+    async fn reserve(&self, bytes: usize, is_unwanted: impl Fn() -> bool) -> Option<PoolMemory> {
         struct Waiting<'a>(&'a Cell<usize>);
         impl Drop for Waiting<'_> {
             fn drop(&mut self) {
@@ -396,14 +550,19 @@ impl RemoteReader {
         }
         self.waiting.update(|count| count + 1);
         let (_waiting, _turn) = (Waiting(&self.waiting), self.queue.lock().await);
-        loop {
-            let seen = self.changed.generation();
+        let mut is_announced = false;
+        while !is_unwanted() {
             if let Some(memory) = self.try_reserve(bytes, Progress::Prefetched) {
-                return memory;
+                return Some(memory);
             }
-            or(self.changed.notified_since(seen), self.client.io().sleep(RETRY_DELAY)).await;
-            self.expire();
+            // Tell the waiting fetches that the cache is full.
+            if !std::mem::replace(&mut is_announced, true) {
+                self.changed.notify();
+            }
+            let changed = self.changed.notified_since(self.changed.generation());
+            or(changed, self.client.io().sleep(MEMORY_CHECK_INTERVAL)).await;
         }
+        self.try_reserve(bytes, Progress::Finished)
     }
 
     /// Reserves memory for a block, evicting blocks that have been read at least as far as `min_progress`.
@@ -413,9 +572,10 @@ impl RemoteReader {
             if let Some(memory) = self.pool.try_reserve(bytes.max(self.min_block_bytes())) {
                 return Some(memory);
             }
-            let evictable = blocks.iter().filter(|(_, block)| block.progress >= min_progress);
-            let (&key, _) = evictable.min_by_key(|(_, block)| (std::cmp::Reverse(block.progress), block.last_use))?;
-            blocks.remove(&key);
+            let now = self.client.io().now();
+            let ranked = blocks.iter().map(|(key, block)| (block.eviction_rank(now), Reverse(block.last_use), *key));
+            let (.., key) = ranked.max().filter(|(rank, ..)| *rank >= min_progress)?;
+            self.discard(key, blocks.remove(&key)?);
         }
     }
 }

@@ -1,21 +1,23 @@
 //! Writes the objects of one upload round, up to the manifest that the round then commits (TS7).
 //!
-//! A failed PUT is repeated with the same name and bytes, for as long as the round is wanted. Nothing is deleted here:
-//! the caller deletes the objects that the new manifest has dropped once the commit has taken effect.
+//! A failed PUT is repeated a few times with the same name and bytes, and then fails the round. The round's buffers thus
+//! become free for other partitions. The caller deletes the objects that the new manifest has dropped once the commit has
+//! taken effect.
 
-use std::collections::VecDeque;
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::backoff::Backoff;
 use super::catalog::Catalog;
 use super::client::StoreClient;
 use super::index::{ObjectIndex, RemoteChecksumRange};
 use super::manifest::{Checksum, Entry, Manifest, PAGE_ENTRIES, seal};
 use super::memory::{MemoryPool, PoolMemory};
 use super::names::{self, RoundId};
-use crate::io::store::StoreError;
+use crate::io::store::{StoreError, StoreErrorKind};
 use crate::io::{Class, local};
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
@@ -26,7 +28,10 @@ use crate::record::batches;
 const MAX_PART_BYTES: usize = 8 << 20;
 const MAX_RANGE_BYTES: usize = 1 << 20;
 const MAX_PUTS_IN_FLIGHT: usize = 4;
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often a PUT is attempted if the store denies it, or has accepted no object of the round yet.
+const MIN_PUT_ATTEMPTS: usize = 2;
+/// How often any other PUT is attempted. Its failure discards the objects that the round has written.
+const MAX_PUT_ATTEMPTS: usize = 6;
 /// How often a new object may fail its read-back. The damage may have been in the response.
 const READ_BACK_ATTEMPTS: usize = 3;
 
@@ -56,9 +61,11 @@ pub(crate) struct RoundWriter {
     owner: Rc<dyn RoundOwner>,
     id: PartitionId,
     round: RoundId,
-    /// Each gets a value once its PUT has succeeded.
-    in_flight: VecDeque<local::Receiver<()>>,
-    written: Vec<(String, Checksum)>,
+    /// Each gets the outcome of a PUT, or none if the round has become obsolete.
+    in_flight: VecDeque<local::Receiver<Result<(), StoreError>>>,
+    /// True once a PUT of the round has succeeded.
+    has_stored: Rc<Cell<bool>>,
+    written: BTreeMap<String, Checksum>,
 }
 
 /// An object whose records are being written.
@@ -93,7 +100,8 @@ impl RoundWriter {
             id,
             round,
             in_flight: VecDeque::new(),
-            written: Vec::new(),
+            has_stored: Rc::default(),
+            written: BTreeMap::new(),
         }
     }
 
@@ -165,13 +173,13 @@ impl RoundWriter {
         Ok(entry)
     }
 
-    /// Drops the objects below its start from `manifest`, moves old entries to pages, and writes the result once all
-    /// other objects are durable. Returns the pointer to commit, and the names that the manifest no longer has.
+    /// Drops the objects below its start from `manifest`, moves old entries to pages, and waits until all objects are
+    /// durable. Returns the pointer to commit, the manifest to write, and the names that the manifest no longer has.
     pub(crate) async fn finish(
         &mut self,
         catalog: &Catalog,
         mut manifest: Manifest,
-    ) -> Result<(RemotePointer, Vec<String>), RoundError> {
+    ) -> Result<(RemotePointer, Bytes, Vec<String>), RoundError> {
         let (id, start, mut dropped) = (self.id, manifest.start, Vec::new());
         let mut keep_live = |objects: &[Entry]| {
             let (old, live) = objects.split_at(objects.partition_point(|object| object.to <= start));
@@ -200,10 +208,26 @@ impl RoundWriter {
         assert!(manifest.is_valid(), "a manifest must cover its offsets without a gap: {manifest:?}");
         self.wait_for_puts(0).await?;
         let bytes = seal(&manifest);
-        let checksum = Checksum::of(&bytes);
-        self.put_small(self.round.manifest(id), bytes).await?;
-        self.wait_for_puts(0).await?;
-        Ok((manifest.pointer(self.round, checksum, oldest), dropped))
+        Ok((manifest.pointer(self.round, Checksum::of(&bytes), oldest), bytes.into(), dropped))
+    }
+
+    /// Writes the manifest that [`RoundWriter::finish`] has returned. The call may be repeated.
+    pub(crate) async fn put_manifest(&mut self, bytes: &Bytes) -> Result<(), RoundError> {
+        let memory = self.pool.reserve(bytes.len()).await;
+        self.put(self.round.manifest(self.id), bytes.clone(), memory).await?;
+        self.wait_for_puts(0).await
+    }
+
+    /// Deletes the objects of a round that has failed before its manifest, so that repeated failures do not fill the
+    /// store. No manifest can name them (TS13). A sweep after the next commit deletes those that remain.
+    pub(crate) async fn discard(self) {
+        assert!(!self.written.contains_key(&self.round.manifest(self.id)), "a restore may use any written manifest");
+        for put in self.in_flight {
+            put.await;
+        }
+        if self.has_stored.get() {
+            self.client.delete_all(self.written.into_keys().collect(), |_| true).await.ok();
+        }
     }
 
     /// Reads every object of the round back and verifies it, if the store needs that (TS27).
@@ -212,10 +236,12 @@ impl RoundWriter {
             return Ok(());
         }
         for (name, checksum) in self.written.iter().filter(|_| self.client.needs_read_back()) {
-            let (_memory, mut losses) = (self.pool.reserve(checksum.bytes as usize).await, 0);
+            let _memory = self.pool.reserve(checksum.bytes as usize).await;
+            // The numbers of other failures and of losses.
+            let mut failures = [0, 0];
             while let Err(error) = self.client.get_one(name, 0, *checksum).await {
-                losses += usize::from(error.kind.is_object_lost());
-                if losses == READ_BACK_ATTEMPTS || !self.owner.is_current() {
+                failures[usize::from(error.kind.is_object_lost())] += 1;
+                if failures.contains(&READ_BACK_ATTEMPTS) || !self.owner.is_current() {
                     return Err(error.into());
                 }
             }
@@ -236,15 +262,26 @@ impl RoundWriter {
     }
 
     async fn put(&mut self, name: String, bytes: Bytes, memory: PoolMemory) -> Result<(), RoundError> {
-        self.written.push((name.clone(), Checksum::of(&bytes)));
+        self.written.insert(name.clone(), Checksum::of(&bytes));
+        let has_stored = self.has_stored.clone();
         let ((sender, receiver), client, owner) = (local::oneshot(), self.client.clone(), self.owner.clone());
         self.client.io().spawn(Class::Maintenance, async move {
             let _memory = memory;
-            while owner.is_current() {
-                if client.put(&name, &bytes, || owner.has_lease() && owner.is_current()).await.is_ok() {
-                    return sender.send(());
+            let mut backoff = Backoff::default();
+            for attempt in (1..).take_while(|_| owner.is_current()) {
+                let Err(error) = client.put(&name, &bytes, || owner.has_lease() && owner.is_current()).await else {
+                    has_stored.set(true);
+                    return sender.send(Ok(()));
+                };
+                let may_pass = has_stored.get() && error.kind != StoreErrorKind::Denied;
+                let max_attempts = if may_pass { MAX_PUT_ATTEMPTS } else { MIN_PUT_ATTEMPTS };
+                if attempt >= max_attempts && owner.is_current() {
+                    return sender.send(Err(error));
                 }
-                client.io().sleep(RETRY_DELAY).await;
+                if attempt >= MIN_PUT_ATTEMPTS {
+                    backoff.extend(client.io(), Backoff::MAX_FOR_CLIENTS);
+                    client.io().sleep_until(backoff.until).await;
+                }
             }
         });
         self.in_flight.push_back(receiver);
@@ -256,7 +293,7 @@ impl RoundWriter {
             return Ok(());
         }
         while self.in_flight.len() > max_in_flight {
-            self.in_flight.pop_front().expect("a PUT is in flight").await.ok_or(RoundError::Obsolete)?;
+            self.in_flight.pop_front().expect("a PUT is in flight").await.ok_or(RoundError::Obsolete)??;
         }
         Ok(())
     }

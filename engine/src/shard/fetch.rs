@@ -1,7 +1,9 @@
 //! The read path: Fetch, ListOffsets and OffsetForLeaderEpoch.
 //!
 //! [`reads`] decides which records a client may see. [`mod@read_log`] reads the records from memory or from disk.
+//! [`lookups`] finds offsets.
 
+mod lookups;
 mod read_log;
 mod reads;
 mod remote;

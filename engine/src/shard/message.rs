@@ -5,6 +5,7 @@
 //! already been resolved to topic ids.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,11 @@ pub enum Request {
     Await(Await),
     /// Looks up offsets by timestamp, or by a special value such as earliest or latest.
     ListOffsets(Vec<ListOffset>),
+    /// Like [`Request::ListOffsets`], with the client's own limit on the wait for the remote store (KIP-1075).
+    ListOffsetsWithin(Vec<ListOffset>, Duration),
+    /// Starts loading the evicted records that a fetch is about to read, and waits for them briefly, but not beyond the
+    /// given time (TS19). The reply is [`Reply::Await`].
+    PrepareReads(ReadPositions, Instant),
     /// Measures the lag of a consumer at each offset. This broker must lead the partitions.
     Lag(Vec<(PartitionId, i64)>),
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
@@ -120,7 +126,11 @@ impl Request {
         match self {
             Request::Read(read) => read.parts.iter().all(|part| is_own(part.id)),
             Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
+            Request::ListOffsets(parts) | Request::ListOffsetsWithin(parts, _) => {
+                parts.iter().all(|part| is_own(part.id))
+            }
+            Request::PrepareReads(ReadPositions::Offsets(parts), _) => parts.iter().all(|(id, _)| is_own(*id)),
+            Request::PrepareReads(ReadPositions::ShareGroup(_, ids), _) => ids.iter().all(|id| is_own(*id)),
             Request::Lag(parts) => parts.iter().all(|(id, _)| is_own(*id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::CopyRange(range) => is_own(range.id),
@@ -200,8 +210,8 @@ pub enum Reply {
     FetchSession(SessionReply),
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
-    /// One element per partition.
-    RemoteStatus(Vec<TierStatus>),
+    /// One element per partition, and the reasons why reads, purges or backups keep failing on the shard.
+    RemoteStatus(Vec<TierStatus>, Vec<String>),
     /// `None` if this broker is not the leader.
     AdoptionEffect(Option<AdoptionEffect>),
     /// One error code per partition, in request order; `NONE` if the move was accepted.
@@ -426,6 +436,9 @@ pub struct ReadPart {
     /// The requested offset, if its records are being loaded from the remote tier. An [`Await`] for that offset ends
     /// with the load.
     pub loading_offset: Option<i64>,
+    /// True if the records come from the remote tier. A fetch returns them without waiting for more, because they may
+    /// leave the cache meanwhile.
+    pub is_remote: bool,
 }
 
 /// A follower's request for the log state at an offset.
@@ -452,6 +465,7 @@ impl ReadPart {
             records: Vec::new(),
             exceeds_limit: false,
             loading_offset: None,
+            is_remote: false,
         }
     }
 }
@@ -469,6 +483,15 @@ pub struct Await {
     /// The partitions to watch for new records, each with the high watermark or last stable offset that the fetch last
     /// saw.
     pub parts: Vec<(PartitionId, i64)>,
+}
+
+/// The positions at which a fetch is about to read.
+#[derive(Debug, Clone)]
+pub enum ReadPositions {
+    /// An offset in each partition.
+    Offsets(Vec<(PartitionId, i64)>),
+    /// The next offset of this share group in each partition.
+    ShareGroup(String, Vec<PartitionId>),
 }
 
 /// One partition of a ListOffsets request.

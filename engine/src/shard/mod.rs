@@ -435,7 +435,24 @@ impl Shard {
             Request::ListOffsets(parts) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(parts).await))
+                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(&parts, None).await))
+                });
+            }
+            Request::ListOffsetsWithin(parts, timeout) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(&parts, Some(timeout)).await))
+                });
+            }
+            Request::PrepareReads(positions, deadline) => {
+                let shard = self.clone();
+                let pending = PendingAwait::new(reply, 1, deadline, &self.purgatory);
+                io.run_or_spawn(async move {
+                    let offsets = match positions {
+                        message::ReadPositions::Offsets(offsets) => offsets,
+                        message::ReadPositions::ShareGroup(group, ids) => shard.shares.next_offsets(&group, &ids).await,
+                    };
+                    shard.fetcher.prepare_reads(&offsets, &pending).await
                 });
             }
             Request::Lag(offsets) => {
@@ -531,7 +548,10 @@ impl Shard {
             }
             Request::RemoteStatus => {
                 let uploader = self.uploader.clone();
-                io.spawn(Class::Foreground, async move { reply.send(Reply::RemoteStatus(uploader.status().await)) });
+                let failures = io.stats().remote.failures();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::RemoteStatus(uploader.status().await, failures))
+                });
             }
             Request::AdoptionEffect(id, next) => {
                 reply.send(Reply::AdoptionEffect(self.remote.adoption_effect(id, &next)))

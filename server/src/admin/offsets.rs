@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use engine::protocol::ApiKey;
 use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use engine::protocol::{ApiKey, ErrorCode};
 use serde::Serialize;
 
 use super::client::{AdminClient, Target};
@@ -80,6 +80,7 @@ impl AdminClient {
     }
 
     /// Like [`AdminClient::list_offsets`], but needs every partition, and so waits for elections until the timeout.
+    /// A broker limits the time that it spends on one request, so the rest is requested again while there is progress.
     pub(super) fn every_offset(
         &self,
         partitions: impl Iterator<Item = TopicPartition>,
@@ -89,15 +90,29 @@ impl AdminClient {
         let mut backoff = Backoff::new(self.timeout());
         loop {
             let mut failure = None;
+            let mut timeout = None;
+            let known = offsets.len();
             for (key, result) in self.list_offsets(std::mem::take(&mut pending), spec)? {
                 match result {
                     Ok(listed) => offsets.extend([(key, listed.offset)]),
+                    Err(error) if error.code == Some(ErrorCode::RequestTimedOut) => {
+                        timeout.get_or_insert_with(|| error.about(&key));
+                        pending.push(key);
+                    }
                     Err(error) if !error.is_transient() => return Err(error.about(key)),
                     Err(error) => {
                         failure.get_or_insert_with(|| error.about(&key));
                         pending.push(key);
                     }
                 }
+            }
+            match timeout {
+                Some(_) if offsets.len() > known => continue,
+                Some(error) if matches!(spec, OffsetSpec::Timestamp(_)) => {
+                    return Err(error.and("If the topic is tiered, run `corelog remote status` and raise --timeout"));
+                }
+                Some(error) => return Err(error),
+                None => {}
             }
             match failure {
                 Some(_) if backoff.wait() => {}

@@ -21,7 +21,7 @@ use crate::admin::{AdminClient, Target, in_parallel};
 #[derive(Debug, Subcommand)]
 pub enum RemoteCommand {
     /// Show each tiered topic's size in the store, its upload lag, and any stalled partitions. Exits with status 3 if a
-    /// partition is stalled or a broker cannot use the store
+    /// partition is stalled, a broker cannot use the store, or reads, purges or backups keep failing
     Status {
         /// How to connect to the cluster.
         #[command(flatten)]
@@ -125,6 +125,9 @@ struct Survey<'a> {
     partitions: Vec<Partition>,
     /// The reasons why partitions may be missing from the list, or why brokers cannot use the store.
     problems: Vec<String>,
+    /// The reasons why reads, purges or backups keep failing. Only the status reports them.
+    #[serde(skip)]
+    failures: Vec<String>,
 }
 
 impl Survey<'_> {
@@ -134,13 +137,16 @@ impl Survey<'_> {
         // This also turns a missing permission into an error.
         let mut leaderless = BTreeSet::from_iter(status(Target::Any)?.leaderless);
         let responses = in_parallel(admin.cluster()?.live_brokers(), |id| status(Target::Broker(*id)));
-        let mut survey = Survey { client, admin, partitions: Vec::new(), problems: Vec::new() };
+        let mut survey = Survey { client, admin, partitions: Vec::new(), problems: Vec::new(), failures: Vec::new() };
         for (leader, response) in responses {
             match response {
                 Ok(status) => {
                     survey.problems.extend(
                         status.store_error.map(|error| format!("Broker {leader} cannot use the store: {error}.")),
                     );
+                    survey
+                        .failures
+                        .extend(status.failures.iter().map(|reason| format!("On broker {leader}, {reason}.")));
                     survey.partitions.extend(status.partitions.into_iter().map(|tier| Partition { leader, tier }));
                     leaderless.extend(status.leaderless);
                 }
@@ -170,6 +176,7 @@ impl Survey<'_> {
         let stalled = self.partitions.iter().filter_map(|it| Some((it.name(), it.tier.stall_reason.as_ref()?)));
         let stalled: Vec<_> = stalled.map(|(name, reason)| format!("Partition {name} is stalled: {reason}.")).collect();
         self.problems.extend(stalled);
+        self.problems.append(&mut self.failures);
         self.client.print(&self, Survey::render);
         self.problems.is_empty()
     }

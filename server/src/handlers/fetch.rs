@@ -28,9 +28,9 @@ use engine::protocol::messages::fetch::{
 };
 use engine::protocol::{ErrorCode, Records, Str, Uuid};
 use engine::record::batches;
-use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
+use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request};
 
-use super::records::RecordMemory;
+use super::records::{RecordMemory, prepare_remote_reads};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
 use crate::limits;
@@ -70,6 +70,7 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let until = context.client.fetch_deadline(now, request.max_wait_ms);
     // A waiting fetch is charged for its frame and partitions only, so free the decoded request.
     drop(request);
+    prepare_remote_reads(broker, context, in_flight.parts.len(), in_flight.uploaded_positions(&image)).await;
     in_flight.read_all().await?;
     // As in Kafka, a fetch with nothing to return waits for the remote store even if its own wait is shorter.
     let until =
@@ -298,6 +299,16 @@ impl<'a> InFlightFetch<'a> {
         }
     }
 
+    /// Returns by shard the fetch offsets that have been uploaded, and so may have been evicted.
+    fn uploaded_positions(&self, image: &MetadataImage) -> Vec<(usize, ReadPositions)> {
+        let of_shard = |group: &ShardParts<ReadFrom>| {
+            let is_uploaded = |it: &&ReadFrom| it.offset < image.remote.pointer(it.id.topic_id, it.id.partition).end;
+            let offsets: Vec<_> = group.parts.iter().filter(is_uploaded).map(|it| (it.id, it.offset)).collect();
+            (!offsets.is_empty()).then_some((group.shard, ReadPositions::Offsets(offsets)))
+        };
+        self.groups.iter().filter_map(of_shard).collect()
+    }
+
     /// Reads all partitions of the fetch.
     async fn read_all(&mut self) -> Result<(), ConnectionError> {
         self.read(0..self.groups.len()).await
@@ -375,7 +386,8 @@ impl<'a> InFlightFetch<'a> {
     fn is_satisfied(&self) -> bool {
         // As in Kafka, an unknown partition does not end the wait, because the client would retry immediately.
         let has_error = |part: &PartitionFetch| part.id.is_ok() && part.result.error != ErrorCode::None;
-        let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent();
+        let has_remote_records = |part: &PartitionFetch| part.result.is_remote && part.available_bytes > 0;
+        let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent() || has_remote_records(part);
         let is_truncated = |part: &PartitionFetch| part.is_truncated(self.read_committed);
         self.groups.is_empty()
             || self.parts.iter().any(urgent)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use engine::io::YieldBudget;
 use engine::protocol::ErrorCode;
@@ -41,6 +42,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     yield_budget.map(named, |named| *counts.entry(named).or_insert(0) += 1).await;
     let (mut fan_out, image) = (FanOut::new(broker), broker.image());
     let mut listed = Vec::new();
+    let mut is_tiered = false;
     for topic in &request.topics {
         for requested in &topic.partitions {
             yield_budget.spend(1).await;
@@ -51,6 +53,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
                 route::find_anywhere(&image, &topic.name, requested.partition_index)
             });
             if let Ok(id) = found {
+                is_tiered |= image.remote.pointer(id.topic_id, id.partition).has_records();
                 let (current_leader_epoch, timestamp) = (requested.current_leader_epoch, requested.timestamp);
                 fan_out.add(
                     id,
@@ -61,15 +64,17 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             listed.push(ListedOffset::unknown(found.err().unwrap_or(ErrorCode::None)));
         }
     }
-    // A timestamp lookup decompresses one batch per partition, so limit how many run at once.
+    // A timestamp lookup decompresses one batch per partition, so limit how many run at once. A request that may wait for
+    // the remote store takes no permit, because other APIs need the permits too. Its shards still decompress in turn.
     let is_time = |timestamp: i64| timestamp >= 0 || timestamp == MAX_TIMESTAMP;
     let by_time =
         request.topics.iter().flat_map(|topic| &topic.partitions).any(|requested| is_time(requested.timestamp));
-    let _permit = if by_time { Some(response_permit(broker).await) } else { None };
-    fan_out
-        .send(Request::ListOffsets, results!(ListOffsets))
-        .await?
-        .for_each(|(position, result)| listed[position] = result);
+    let _permit = if by_time && !is_tiered { Some(response_permit(broker).await) } else { None };
+    let message = |parts| match request.timeout_ms {
+        ..=0 => Request::ListOffsets(parts),
+        ms => Request::ListOffsetsWithin(parts, Duration::from_millis(ms as u64)),
+    };
+    fan_out.send(message, results!(ListOffsets)).await?.for_each(|(position, result)| listed[position] = result);
     let mut listed = listed.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {

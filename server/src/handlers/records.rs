@@ -1,10 +1,35 @@
-//! Memory accounting for fetched records, from when they are read until the response is written.
+//! What Fetch and ShareFetch have in common: the wait for evicted records, and the memory accounting for fetched records,
+//! from when they are read until the response is written.
 //!
 //! Invariant: a read starts only after memory is reserved for the requested size, or at least for one batch of the
 //! default maximum size. A fetch that gets no memory waits its turn, and returns no records if it times out first.
 
 use engine::memory::{Class, MemoryBudget, Reservation};
+use engine::shard::message::{ReadPositions, Request};
 use futures_lite::future;
+
+use crate::broker::Broker;
+use crate::request::RequestContext;
+
+/// Lets each shard in `positions` load the evicted records that a fetch of `partitions` partitions is about to read, and
+/// waits for the shards, which limit the time (tiered storage TS19). The fetch holds no records meanwhile.
+pub async fn prepare_remote_reads(
+    broker: &Broker,
+    context: &RequestContext,
+    partitions: usize,
+    positions: Vec<(usize, ReadPositions)>,
+) {
+    if positions.is_empty() {
+        return;
+    }
+    let deadline = context.client.fetch_deadline(broker.io().now(), i32::MAX);
+    let (Ok(deadline) | Err(deadline)) = context.wait_deadline(broker.core.memory_budget(), partitions, deadline);
+    let send = |(shard, positions)| broker.core.wait(shard, Request::PrepareReads(positions, deadline));
+    let waits: Vec<_> = positions.into_iter().map(send).collect();
+    for wait in waits {
+        context.client.unless_closing(wait).await;
+    }
+}
 
 /// The smallest size to which a fetch's read is reduced when memory is short. It corresponds to one batch of the
 /// default maximum size.

@@ -31,14 +31,14 @@ use engine::protocol::messages::share_fetch::{
 };
 use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
-    Acknowledgement, AcquireMode, PartitionId, RENEW, Reply, Request, ShareAcknowledge, ShareAcquire, ShareAcquired,
-    ShareAwait, SharePartitionIds, ShareRejection, Span, owner,
+    Acknowledgement, AcquireMode, PartitionId, RENEW, ReadPositions, Reply, Request, ShareAcknowledge, ShareAcquire,
+    ShareAcquired, ShareAwait, SharePartitionIds, ShareRejection, Span, owner,
 };
 use engine::sharing::session::{
     FINAL_EPOCH, Key, SessionKey, ShareFetchAction, ShareResultSummary, ShareSessionRequest,
 };
 
-use super::records::RecordMemory;
+use super::records::{RecordMemory, prepare_remote_reads};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
 use crate::limits;
@@ -119,6 +119,7 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let image = broker.image();
     let fetched = if request.is_renew_ack { &[] } else { &wanted[..] };
     let mut in_flight = InFlightShareFetch::new(broker, context, &request, mode, &session, fetched).await;
+    prepare_remote_reads(broker, context, in_flight.parts.len(), in_flight.tiered_positions(&image)).await;
     in_flight.acquire_until(context, deadline).await?;
     let acknowledged = acknowledging.results().await?;
     // Permissions may have been revoked during the wait. The acquired records return to the group when their locks are
@@ -397,6 +398,16 @@ impl<'a> InFlightShareFetch<'a> {
             lock_ms: lock_ms(broker, &session.group),
             memory: RecordMemory::new(broker.core.memory_budget()),
         }
+    }
+
+    /// Returns by shard the partitions that have records in the remote tier.
+    fn tiered_positions(&self, image: &MetadataImage) -> Vec<(usize, ReadPositions)> {
+        let of_shard = |group: &ShardParts<PartitionId>| {
+            let is_tiered = |id: &PartitionId| image.remote.pointer(id.topic_id, id.partition).has_records();
+            let ids: Vec<_> = group.parts.iter().copied().filter(is_tiered).collect();
+            (!ids.is_empty()).then(|| (group.shard, ReadPositions::ShareGroup(self.session.group.clone(), ids)))
+        };
+        self.groups.iter().filter_map(of_shard).collect()
     }
 
     /// Acquires records for the share group member, waiting for them until `deadline` or until the client disconnects.

@@ -20,7 +20,7 @@ use engine::metadata::configs::broker_configs::Settings;
 use engine::metadata::image::MetadataImage;
 use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::limits::{Limit, LimitSummary};
-use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
+use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask};
 
 use super::process::ProcessStats;
 use crate::apis::SERVED;
@@ -364,6 +364,16 @@ impl Renderer<'_> {
         self.one("corelog_remote_upload_lag_seconds", "gauge", help, lag);
         let help = "Tiered partitions led by this broker that are frozen, or whose last upload or deletion failed.";
         self.gauge("corelog_remote_stalled_partitions", help, |core| &core.remote.stalled_partitions);
+        let name = "corelog_remote_task_failing";
+        self.family(
+            name,
+            "gauge",
+            "1 while reads of evicted records, purges of deleted topics or backups keep failing.",
+        );
+        for (task, text) in [(RemoteTask::Read, "read"), (RemoteTask::Purge, "purge"), (RemoteTask::Backup, "backup")] {
+            let is_failing = self.cores.iter().any(|core| core.remote.is_failing(task));
+            self.sample(name, &label("task", text), u8::from(is_failing));
+        }
     }
 
     fn limits(&mut self) {

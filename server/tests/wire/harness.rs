@@ -35,7 +35,12 @@ impl TestBroker {
     }
 
     /// Like `with_memory`, with a store for tiered storage.
-    pub(crate) fn with_store(seed: u64, memory_bytes: u64, configs: &[(&str, &str)], store: Option<SimStore>) -> TestBroker {
+    pub(crate) fn with_store(
+        seed: u64,
+        memory_bytes: u64,
+        configs: &[(&str, &str)],
+        store: Option<SimStore>,
+    ) -> TestBroker {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let options = BrokerOptions {
             journal_bytes: JOURNAL_BYTES / SHARDS,

@@ -45,7 +45,12 @@ struct Fetched {
 fn fetch_request(positions: &[(&'static str, i32, i64)]) -> FetchRequest<'static> {
     let topic = |&(name, partition, fetch_offset): &(&'static str, i32, i64)| FetchTopic {
         topic: name.into(),
-        partitions: vec![FetchPartition { partition, fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() }],
+        partitions: vec![FetchPartition {
+            partition,
+            fetch_offset,
+            partition_max_bytes: 1 << 20,
+            ..Default::default()
+        }],
         ..Default::default()
     };
     let topics = positions.iter().map(topic).collect();
@@ -100,7 +105,8 @@ impl Tiered {
         let records = Some(Records::Chunks(vec![batch.finish().into()]));
         let partition_data = [PartitionProduceData { index, records }].into();
         let data = TopicProduceData { name: topic.into(), partition_data, ..Default::default() };
-        let request = ProduceRequest { acks: -1, timeout_ms: 10_000, transactional_id: None, topic_data: [data].into() };
+        let request =
+            ProduceRequest { acks: -1, timeout_ms: 10_000, transactional_id: None, topic_data: [data].into() };
         assert_eq!(self.request(request, 11).0.responses[0].partition_responses[0].error_code, 0);
     }
 

@@ -634,16 +634,8 @@ pub(crate) struct TimedOffset {
     pub leader_epoch: i32,
 }
 
-/// The kind of timestamp lookup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TimestampQuery {
-    /// The first record with this timestamp or a later one.
-    AtOrAfter(i64),
-    /// The first record with the greatest timestamp of all.
-    Max,
-}
-
-/// Finds a record below `end_offset` by timestamp, using the indexes to skip segments and ranges that cannot match.
+/// Finds the first record below `end_offset` with a timestamp of at least `target`, using the indexes to skip segments and
+/// ranges that cannot match.
 ///
 /// If the record may be in a corrupt range, returns that range's offset with the requested timestamp. A fetch at that
 /// offset then reports the corruption.
@@ -651,22 +643,12 @@ pub(crate) async fn find_by_time(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
-    wanted: TimestampQuery,
+    target: i64,
     end_offset: i64,
 ) -> io::Result<Option<TimedOffset>> {
     let _guard = opened.0.searches.lock().await;
     let mut scratch = Scratch::new();
-    let (target, start) = {
-        let log = log.borrow();
-        match wanted {
-            TimestampQuery::AtOrAfter(timestamp) => (timestamp, log.log_start_offset()),
-            // As in Kafka, this includes deleted records whose segment still exists.
-            TimestampQuery::Max => match greatest_timestamp(&log, end_offset) {
-                Some(timestamp) => (timestamp, log.segments.first().map_or(0, |first| first.base_offset)),
-                None => return Ok(None),
-            },
-        }
-    };
+    let start = search_start(&log.borrow());
     let mut offset = start;
     let yield_budget = YieldBudget::new(io);
     loop {
@@ -713,11 +695,84 @@ pub(crate) async fn end_of_corruption(io: &Io, log: &SharedLog, opened: &OpenSeg
     }))
 }
 
-fn greatest_timestamp(log: &Log, end_offset: i64) -> Option<i64> {
-    let segments = log.segments.iter().filter(|segment| segment.size > 0).map(|segment| segment.max_timestamp);
-    let chunks = log.tail.from(log.drained_end_offset).filter(|chunk| chunk.end_offset <= end_offset);
-    let tail = chunks.flat_map(|chunk| batches(&chunk.bytes)).flatten().map(|batch| batch.max_timestamp());
-    segments.chain(tail).max()
+/// Returns the first local offset that clients see. The local start follows a deletion in a tiered log with a delay.
+fn search_start(log: &Log) -> i64 {
+    log.log_start_offset().max(log.earliest_offset())
+}
+
+/// Returns the greatest timestamp of the local records below `end_offset`, or `None` if there are none.
+///
+/// The greatest timestamp of a segment or a checksum range counts only if all its records do. The ranges at the two ends
+/// are read if they may have a greater one. A corrupt range there is left out.
+pub(crate) async fn greatest_timestamp(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    end_offset: i64,
+) -> io::Result<Option<i64>> {
+    let _guard = opened.0.searches.lock().await;
+    let start = search_start(&log.borrow());
+    let is_within = |from: i64, to: i64| start <= from && to <= end_offset;
+    let mut greatest = {
+        let log = log.borrow();
+        let segments = log.segments.iter().filter(|it| it.size > 0 && is_within(it.base_offset, it.end_offset));
+        let tail = log.tail.from(log.drained_end_offset).flat_map(|chunk| batches(&chunk.bytes)).flatten();
+        let tail = tail.filter(|batch| is_within(batch.base_offset(), batch.last_offset() + 1));
+        segments.map(|segment| segment.max_timestamp).chain(tail.map(|batch| batch.max_timestamp())).max()
+    };
+    for edge in [start, end_offset - 1] {
+        let _permit = opened.permit_for(io, log).await?;
+        let disk =
+            plan(&log.borrow(), edge).filter(|it| it.segment.size > 0 && Some(it.segment.max_timestamp) > greatest);
+        // The search below meets the error again, unless the segment has been removed.
+        if let Some(disk) = disk
+            && let Ok((_, ranges)) = disk.open(io, opened).await
+        {
+            let ranges = ranges.iter().filter(|range| is_within(range.base_offset, range.end_offset));
+            greatest = greatest.max(ranges.map(|range| range.max_timestamp).max());
+        }
+    }
+    let mut scratch = Scratch::new();
+    let yield_budget = YieldBudget::new(io);
+    let mut offset = start;
+    while offset < end_offset && greatest != Some(i64::MAX) {
+        let target = greatest.map_or(i64::MIN, |greatest| greatest + 1);
+        let Some(from) = next_candidate(io, log, opened, offset, target).await? else { break };
+        let ReadOutcome::Batches(chunks) = read(io, log, opened, from, end_offset, CHECKSUM_RANGE_BYTES, true).await?
+        else {
+            offset = end_of_corruption(io, log, opened, from).await?.max(from + 1);
+            continue;
+        };
+        offset = end_offset;
+        for batch in chunks.iter().flat_map(|chunk| batches(chunk)).flatten() {
+            greatest = greatest.max(greatest_in_batch(&batch, start, &mut scratch, &yield_budget).await);
+            offset = batch.last_offset() + 1;
+        }
+    }
+    Ok(greatest)
+}
+
+/// Returns the greatest timestamp of the records of `batch` at or above offset `start`, or `None` if there are none.
+pub(crate) async fn greatest_in_batch(
+    batch: &BatchView<'_>,
+    start: i64,
+    scratch: &mut Scratch,
+    yield_budget: &YieldBudget,
+) -> Option<i64> {
+    if batch.last_offset() < start || batch.record_count() == 0 {
+        return None;
+    }
+    if batch.base_offset() >= start || batch.attributes().timestamp_type() == TimestampType::LogAppendTime {
+        return Some(batch.max_timestamp());
+    }
+    let greatest = Cell::new(None);
+    let visit = |timestamp, offset| {
+        greatest.set(greatest.get().max((offset >= start).then_some(timestamp)));
+        false
+    };
+    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
+    batch.first_record(scratch, visit, &work).await;
+    greatest.get()
 }
 
 /// Returns the first offset at or above `offset` at which a batch with a timestamp of at least `target` may start.

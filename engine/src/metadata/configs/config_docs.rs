@@ -467,7 +467,7 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     (
         "remote.fetch.max.wait.ms",
-        "How long a fetch with nothing to return waits for the remote store, if its own wait is shorter.",
+        "How long a fetch waits for evicted records, whatever its own wait. It waits longer if that has been in vain.",
     ),
     ("remote.list.offsets.request.timeout.ms", "How long an offset lookup by timestamp waits for the remote store."),
     ("remote.log.copy.disable", "Whether uploads of this tiered topic are stopped. Reads and retention continue."),

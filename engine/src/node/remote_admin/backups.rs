@@ -2,7 +2,7 @@
 //!
 //! The unfenced broker with the lowest id saves the metadata, and each group coordinator's broker saves its offsets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::{RemoteAdmin, invalid, stopping};
 use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::{self, CoordinatorKind};
 use crate::io::YieldBudget;
+use crate::io::store::StoreError;
 use crate::log::PartitionId;
 use crate::metadata::features;
 use crate::node::Core;
@@ -21,6 +22,7 @@ use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFet
 use crate::remote::backup::{self, SavedMetadata, SavedOffset, SavedOffsets};
 use crate::remote::manifest::{Checksum, seal};
 use crate::shard::message::{Reply, Request, owner};
+use crate::stats::RemoteTask;
 use crate::version::Version;
 
 /// The longest wait after a failed backup.
@@ -34,6 +36,8 @@ struct Backups {
     written: BTreeMap<String, (i32, Checksum)>,
     /// The metadata log offset of the last image that was considered for a backup.
     image_offset: i64,
+    /// The directories that may have more backups than are kept.
+    unpruned: BTreeSet<String>,
 }
 
 /// The task that writes a broker's backups every `remote.backup.interval.ms`, if they have changed. It ends at once on a
@@ -42,8 +46,15 @@ pub async fn run_backups(core: Core) {
     if core.config().remote_store.is_none() {
         return;
     }
-    let (mut backups, mut last_error) =
-        (Backups { admin: RemoteAdmin::new(&core), written: BTreeMap::new(), image_offset: -1 }, None);
+    let (mut backups, mut last_error) = (
+        Backups {
+            admin: RemoteAdmin::new(&core),
+            written: BTreeMap::new(),
+            image_offset: -1,
+            unpruned: BTreeSet::new(),
+        },
+        None,
+    );
     loop {
         let image = backups.admin.image();
         let interval = image.broker_values(&core.config().settings).number("remote.backup.interval.ms");
@@ -51,7 +62,8 @@ pub async fn run_backups(core: Core) {
         let is_ready = features::version(&image) >= Version::V3 && !core.has_stale_metadata();
         drop(image);
         let error = if is_ready { backups.write_all().await.err() } else { None };
-        if !is_ready || error.is_some() {
+        let prune_error = backups.prune().await.err();
+        if !is_ready || error.is_some() || prune_error.is_some() {
             delay = delay.min(MAX_RETRY_DELAY);
         }
         match (&error, &last_error) {
@@ -62,6 +74,11 @@ pub async fn run_backups(core: Core) {
             _ => {}
         }
         last_error = if is_ready { error } else { last_error };
+        let reason = match (last_error.as_ref().and_then(|error| error.message.as_deref()), prune_error) {
+            (Some(message), _) => Some(format!("the backups are out of date ({})", message.trim_end_matches('.'))),
+            (None, error) => error.map(|error| format!("old backups remain ({error})")),
+        };
+        core.io().stats().remote.set_failure(RemoteTask::Backup, reason);
         let until = core.io().now() + delay;
         while core.io().now() < until {
             core.io().sleep_until(until.min(core.io().now() + METADATA_INTERVAL)).await;
@@ -74,11 +91,31 @@ pub async fn run_backups(core: Core) {
 }
 
 impl Backups {
-    /// The metadata comes last, because a restore takes it as a sign that the backup is complete.
+    /// The metadata comes last, because a restore takes it as a sign that the backup is complete. Once
+    /// there is such a sign, offsets that cannot be saved no longer hold the metadata back.
     async fn write_all(&mut self) -> Result<(), ApiError> {
         self.admin.claim().await?;
-        self.write_offsets().await?;
-        self.write_metadata().await
+        let offsets = self.write_offsets().await.map(drop);
+        let directory = backup::metadata_directory(&self.admin.image().instance_id);
+        if offsets.is_ok() || !self.admin.client.list(&directory, "").await?.0.is_empty() {
+            self.write_metadata().await?;
+        }
+        offsets
+    }
+
+    /// Deletes the oldest backups of the directories that have got a new one. Those that fail are left for the next call.
+    async fn prune(&mut self) -> Result<(), StoreError> {
+        if !self.unpruned.is_empty() {
+            self.admin.check_owner().await?;
+        }
+        let mut result = Ok(());
+        for directory in std::mem::take(&mut self.unpruned) {
+            if let Err(error) = backup::prune(&self.admin.client, &directory).await {
+                self.unpruned.insert(directory);
+                result = result.and(Err(error));
+            }
+        }
+        result
     }
 
     async fn write_metadata(&mut self) -> Result<(), ApiError> {
@@ -98,13 +135,14 @@ impl Backups {
         let (image, core) = (self.admin.image(), self.admin.core.clone());
         let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
         let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(()) };
+        let mut result = Ok(());
         for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, it)| is_single_node || it.leader == own) {
             if let Some(offsets) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
                 let directory = format!("{}/{partition}", backup::offsets_directory(&image.instance_id));
-                self.write(directory, state.leader_epoch, &offsets, offsets.is_empty()).await?;
+                result = result.and(self.write(directory, state.leader_epoch, &offsets, offsets.is_empty()).await);
             }
         }
-        Ok(())
+        result
     }
 
     /// Writes `contents` unless this broker has already done so in the leader epoch `epoch`.
@@ -126,6 +164,7 @@ impl Backups {
             }
             // A failed write may take effect.
             self.written.remove(&directory);
+            self.unpruned.insert(directory.clone());
             backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
             self.written.insert(directory, version);
         }

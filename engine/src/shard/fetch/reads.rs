@@ -1,4 +1,4 @@
-//! The shard's read path: fetching records, looking up offsets and waiting for new records.
+//! The shard's read path: fetching records and waiting for new records.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -6,7 +6,6 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
 
@@ -14,12 +13,10 @@ use super::Fetcher;
 use crate::io::YieldBudget;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, TimedOffset, TimestampQuery};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
-use crate::shard::message::{
-    Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, LogStateRequest, Read, ReadFrom, ReadPart,
-};
+use crate::shard::message::{Await, EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
@@ -28,11 +25,6 @@ const MAX_MISSES: usize = 4;
 
 /// Maximum number of further partitions that a fetch reads while one partition waits for the disk.
 const MAX_READ_AHEAD_PARTITIONS: usize = 15;
-
-/// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
-/// clients retry. The limit keeps timestamp lookups from delaying other requests: each decompresses a batch, possibly
-/// to a thousand times its size.
-const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Fetcher {
     pub(in crate::shard) async fn wait_for_records(&self, wait: Await, pending: &Rc<PendingAwait>) {
@@ -241,90 +233,6 @@ impl Fetcher {
             }
             // Without the aborted transactions, the consumer cannot tell which records are committed.
             Err(error) => read_failed(from, log, &error),
-        }
-    }
-
-    pub(in crate::shard) async fn list_offsets(&self, parts: Vec<ListOffset>) -> Vec<ListedOffset> {
-        let mut listed = Vec::with_capacity(parts.len());
-        let (yield_budget, until) = (YieldBudget::new(&self.context.io), self.context.io.now() + LIST_OFFSETS_TIMEOUT);
-        for part in &parts {
-            yield_budget.spend(1).await;
-            listed.push(match self.context.io.now() < until {
-                true => self.list_offset(part).await,
-                false => ListedOffset::unknown(ErrorCode::RequestTimedOut),
-            });
-        }
-        listed
-    }
-
-    pub(in crate::shard) async fn list_offset(&self, part: &ListOffset) -> ListedOffset {
-        let unknown = ListedOffset::unknown;
-        let (log, end) = {
-            let partitions = self.context.partitions.borrow();
-            let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
-            let isolation_error =
-                if partition.can_report_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
-            let availability =
-                if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_offsets_available() };
-            let errors =
-                [partition.check_reader(part.current_leader_epoch, part.allow_follower), isolation_error, availability];
-            if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
-                return unknown(error);
-            }
-            if let Some(named) = partition.special_offset(part.timestamp, part.read_committed) {
-                return named;
-            }
-            let end = partition.visible_end(part.read_committed);
-            (partition.log.clone(), end)
-        };
-        let target = if part.timestamp == -3 { TimestampQuery::Max } else { TimestampQuery::AtOrAfter(part.timestamp) };
-        let found = match self.find_by_time(&log, target, end).await {
-            Ok(found) => found,
-            Err(error) => return unknown(error),
-        };
-        match found {
-            _ if log.borrow().is_deleted() => unknown(ErrorCode::UnknownTopicOrPartition),
-            Ok(Some(TimedOffset { timestamp, offset, leader_epoch })) => {
-                ListedOffset { error: ErrorCode::None, timestamp, offset, leader_epoch }
-            }
-            Ok(None) => unknown(ErrorCode::None),
-            Err(error) => {
-                tracing::error!(
-                    partition = %self.context.partition_name(part.id),
-                    "offset lookup by timestamp failed ({error}); the ListOffsets request gets KAFKA_STORAGE_ERROR \
-                     for this partition"
-                );
-                unknown(ErrorCode::KafkaStorageError)
-            }
-        }
-    }
-
-    /// Searches both tiers. The outer error is that of the remote tier, and the inner one that of the local disk.
-    async fn find_by_time(
-        &self,
-        log: &SharedLog,
-        query: TimestampQuery,
-        end: i64,
-    ) -> Result<io::Result<Option<TimedOffset>>, ErrorCode> {
-        let search_local = || reader::find_by_time(&self.context.io, log, &self.store.open_segments, query, end);
-        loop {
-            let (id, local_start) = (log.borrow().id, log.borrow().log_start_offset());
-            let found = match query {
-                TimestampQuery::AtOrAfter(target) => match Box::pin(self.find_remote_by_time(log, target)).await? {
-                    Some(found) => return Ok(Ok(Some(found))),
-                    None => search_local().await,
-                },
-                TimestampQuery::Max => match (search_local().await, self.remote.pointer(id).max_timestamp) {
-                    (Ok(local), greatest) if local.is_none_or(|local| local.timestamp <= greatest) => {
-                        Ok(Box::pin(self.find_remote_by_time(log, greatest)).await?.or(local))
-                    }
-                    (local, _) => local,
-                },
-            };
-            // Neither search has covered the records that were evicted in the meantime.
-            if !log.borrow().is_remote(local_start) {
-                return Ok(found);
-            }
         }
     }
 

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::Fetcher;
+use crate::io::YieldBudget;
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{ReadBounds, TimedOffset};
+use crate::metadata::remote::RemotePointer;
 use crate::protocol::ErrorCode;
 use crate::record::batches;
 use crate::remote::reader::RemoteRead;
@@ -37,6 +39,7 @@ impl Fetcher {
         if !(pointer.start..pointer.end).contains(&bounds.offset) {
             return frame;
         }
+        let frame = ReadPart { is_remote: !planted!(SlowConsumerMissesBlock), ..frame };
         match self.remote.reader.read(id, &pointer, bounds) {
             RemoteRead::Records(records, _) if records.is_empty() => ReadPart { exceeds_limit: true, ..frame },
             RemoteRead::Records(records, _) if !read_committed => ReadPart { records, ..frame },
@@ -71,38 +74,81 @@ impl Fetcher {
         pending.complete();
     }
 
+    /// Loads the evicted records at `offsets`, and completes `pending` when a fetch should read them (TS19).
+    pub(in crate::shard) async fn prepare_reads(&self, offsets: &[(PartitionId, i64)], pending: &Rc<PendingAwait>) {
+        let position = |&(id, offset): &(PartitionId, i64)| {
+            let pointer = self.remote.pointer(id);
+            let is_served = self.context.leads_in(id).is_some() && (pointer.start..pointer.end).contains(&offset);
+            (is_served && self.is_remote(id, offset)).then_some((id, pointer, offset))
+        };
+        let positions = YieldBudget::new(&self.context.io).map(offsets, position).await;
+        let positions: Vec<_> = positions.into_iter().flatten().collect();
+        if !positions.is_empty() {
+            or(self.remote.reader.prepare_reads(&positions, self.max_remote_wait()), pending.completed()).await;
+        }
+        pending.complete();
+    }
+
+    /// Returns how long a fetch waits for the remote store, whatever its own wait.
+    pub(in crate::shard) fn max_remote_wait(&self) -> Duration {
+        self.duration_setting("remote.fetch.max.wait.ms")
+    }
+
+    pub(super) fn duration_setting(&self, name: &str) -> Duration {
+        Duration::from_millis(self.context.image().broker_values(&self.context.settings).number(name) as u64)
+    }
+
+    /// Returns false if the pointer proves that no evicted record of `log` has a timestamp of at least `target`.
+    pub(super) fn may_have_evicted(&self, log: &SharedLog, target: i64) -> bool {
+        let log = log.borrow();
+        let local_start = log.log_start_offset();
+        if log.earliest_offset() >= local_start {
+            return false;
+        }
+        let RemotePointer { end, oldest, max_timestamp, .. } = self.remote.pointer(log.id);
+        end < local_start || target <= if local_start <= oldest.end { oldest.max_timestamp } else { max_timestamp }
+    }
+
+    /// Returns the pointer for a search of the records that `log` has evicted.
+    fn pointer_for_search(&self, log: &SharedLog) -> Result<RemotePointer, ErrorCode> {
+        let log = log.borrow();
+        let pointer = self.remote.pointer(log.id);
+        let is_served = self.context.leads_in(log.id).is_some() && pointer.end >= log.log_start_offset();
+        is_served.then_some(pointer).ok_or(ErrorCode::NotLeaderOrFollower)
+    }
+
     /// Finds the first record below the local start with a timestamp of at least `target` (TS21).
     ///
     /// # Errors
-    /// A retriable error if this replica is a follower, or the store does not respond in time.
+    /// `NOT_LEADER_OR_FOLLOWER` on a follower, and `REQUEST_TIMED_OUT` if the store fails.
     pub(super) async fn find_remote_by_time(
         &self,
         log: &SharedLog,
         target: i64,
     ) -> Result<Option<TimedOffset>, ErrorCode> {
-        let (id, offsets) = (log.borrow().id, log.borrow().earliest_offset()..log.borrow().log_start_offset());
-        if offsets.is_empty() {
+        if !self.may_have_evicted(log, target) {
             return Ok(None);
         }
-        let (io, image) = (&self.context.io, self.context.image());
-        let timeout_ms = image.broker_values(&self.context.settings).number("remote.list.offsets.request.timeout.ms");
-        let search = async {
-            loop {
-                let pointer = self.remote.pointer(id);
-                if self.context.leads_in(id).is_none() || pointer.end < offsets.end {
-                    return Err(ErrorCode::NotLeaderOrFollower);
-                }
-                let offsets = offsets.start.max(pointer.start)..offsets.end;
-                match self.remote.reader.find_by_time(id, &pointer, offsets, target).await {
-                    Ok(found) => return Ok(found),
-                    Err(_) => io.sleep(Duration::from_millis(250)).await,
-                }
-            }
-        };
-        let timeout = async {
-            io.sleep(Duration::from_millis(timeout_ms as u64)).await;
-            Err(ErrorCode::RequestTimedOut)
-        };
-        or(search, timeout).await
+        let id = log.borrow().id;
+        let pointer = self.pointer_for_search(log)?;
+        let offsets = log.borrow().earliest_offset().max(pointer.start)..log.borrow().log_start_offset();
+        self.remote.reader.find_by_time(id, &pointer, offsets, target).await.map_err(|_| ErrorCode::RequestTimedOut)
+    }
+
+    /// Returns the greatest timestamp in the remote tier, or `None` if no evicted record can exceed `local`.
+    ///
+    /// # Errors
+    /// As for [`Fetcher::find_remote_by_time`].
+    pub(super) async fn greatest_remote_timestamp(
+        &self,
+        log: &SharedLog,
+        local: Option<i64>,
+    ) -> Result<Option<i64>, ErrorCode> {
+        if !self.may_have_evicted(log, local.map_or(i64::MIN, |local| local.saturating_add(1))) {
+            return Ok(None);
+        }
+        let id = log.borrow().id;
+        let pointer = self.pointer_for_search(log)?;
+        self.remote.reader.greatest_timestamp(id, &pointer).await.map_err(|_| ErrorCode::RequestTimedOut)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -18,7 +19,39 @@ use crate::sharing::partition::{FetchedBatches, SharePartition, SharePartitionCo
 /// asked for turn out to be deleted or corrupt.
 const MAX_READ_ATTEMPTS: usize = 16;
 
+/// The interval at which [`Shares::next_offsets`] checks whether the share partitions have been loaded.
+const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
 impl Shares {
+    /// Returns the offset that `group` reads next in each of the partitions `ids` in which it can acquire records. Loads
+    /// the share partitions that are not in memory, and waits briefly for them.
+    pub(in crate::shard) async fn next_offsets(
+        self: &Rc<Self>,
+        group: &str,
+        ids: &[PartitionId],
+    ) -> Vec<(PartitionId, i64)> {
+        let io = &self.context.io;
+        let rules = self.share_rules(group).rules;
+        let yield_budget = YieldBudget::new(io);
+        let deadline = io.now() + self.fetcher.max_remote_wait();
+        let start_load = |id: &PartitionId| {
+            (self.with(*id, group, |_| ()).is_none() && self.share_offset(*id, group, &rules).is_ok()).then_some(*id)
+        };
+        for id in yield_budget.map(ids, start_load).await.into_iter().flatten() {
+            while io.now() < deadline
+                && self.with(id, group, |entry| matches!(entry.state, State::Loading)) == Some(true)
+            {
+                io.sleep(LOAD_CHECK_INTERVAL).await;
+            }
+        }
+        let next_offset = |id: &PartitionId| {
+            self.with_active(*id, group, |machine| {
+                machine.can_acquire(&rules).then(|| (*id, machine.next_fetch_offset()))
+            })?
+        };
+        yield_budget.map(ids, next_offset).await.into_iter().flatten().collect()
+    }
+
     /// Acquires the available records of the requested share partitions for a member, in request order, without waiting
     /// for more.
     pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, request: ShareAcquire) -> Vec<ShareAcquired> {
@@ -267,7 +300,7 @@ struct ShareLogRead {
     /// loaded into memory. If it no longer matches, the read is stale and is discarded.
     load: u64,
     offset: i64,
-    /// True if the read stopped at its size limit although more records were available.
+    /// True if waiting for more records is of no use: the read stopped at its size limit, or came from the remote tier.
     has_more: bool,
     records: Vec<Bytes>,
     batches: Vec<Span>,
@@ -280,7 +313,7 @@ impl ShareLogRead {
         let hidden = hidden(views(), &read.aborted_transactions);
         let batches: Vec<Span> = views().map(|batch| span(&batch)).collect();
         let found = ShareLogRead { load, offset, has_more: false, batches, hidden, records: read.records };
-        ShareLogRead { has_more: found.end_offset() < visible_end, ..found }
+        ShareLogRead { has_more: read.is_remote || found.end_offset() < visible_end, ..found }
     }
 
     /// One past the last record that was read.

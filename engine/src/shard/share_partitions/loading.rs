@@ -101,10 +101,14 @@ impl Shares {
             read_committed: false,
             allow_follower: false,
         };
-        let listed = self.fetcher.list_offset(&part(timestamp)).await;
+        // The end comes first, because records may arrive during a search, which can take as long as an outage of the store.
+        let end = self.fetcher.list_offset(&part(-1)).await;
+        let mut listed = self.fetcher.list_offset(&part(timestamp)).await;
+        while listed.error == ErrorCode::RequestTimedOut && !self.context.is_shutting_down() {
+            listed = self.fetcher.list_offset(&part(timestamp)).await;
+        }
+        let listed = if listed.error == ErrorCode::None && listed.offset < 0 { end } else { listed };
         match listed.error {
-            // No record is that recent, so start at the end of the log.
-            ErrorCode::None if listed.offset < 0 => Ok(self.fetcher.list_offset(&part(-1)).await.offset.max(0)),
             ErrorCode::None => Ok(listed.offset),
             error => Err(error),
         }

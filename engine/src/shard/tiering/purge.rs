@@ -12,7 +12,9 @@ use crate::controller::remote::RemoteChange;
 use crate::io::Instant;
 use crate::io::store::StoreError;
 use crate::protocol::Uuid;
+use crate::remote::backoff::Backoff;
 use crate::remote::names;
+use crate::stats::RemoteTask;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LATE_WRITE_DELAY: Duration = Duration::from_hours(1);
@@ -20,12 +22,17 @@ const LATE_WRITE_DELAY: Duration = Duration::from_hours(1);
 /// The task that purges topics until the shard shuts down.
 pub(in crate::shard) async fn run_purges(remote: Rc<RemoteTier>) {
     let (context, mut first_purges) = (&remote.context, BTreeMap::<Uuid, Instant>::new());
+    let mut failures = BTreeMap::<Uuid, (Backoff, StoreError)>::new();
     while !context.is_shutting_down() {
+        let reason = failures.values().next().map(|(_, error)| format!("a deleted topic keeps its objects ({error})"));
+        context.io.stats().remote.set_failure(RemoteTask::Purge, reason);
         context.io.sleep(CHECK_INTERVAL).await;
         let image = context.image();
         first_purges.retain(|id, _| image.remote.purges.contains_key(id));
+        failures.retain(|id, _| image.remote.purges.contains_key(id));
         let lowest = image.brokers.keys().find(|id| !image.is_fenced(**id));
         if context.is_clustered && lowest != Some(&context.settings.node_id) {
+            failures.clear();
             continue;
         }
         for &topic_id in image.remote.purges.keys() {
@@ -33,11 +40,22 @@ pub(in crate::shard) async fn run_purges(remote: Rc<RemoteTier>) {
             if first.is_some_and(|at| context.io.now().since(at) < LATE_WRITE_DELAY) {
                 continue;
             }
+            if failures.get(&topic_id).is_some_and(|(backoff, _)| context.io.now() < backoff.until) {
+                continue;
+            }
+            let mut backoff = failures.remove(&topic_id).map_or_else(Backoff::default, |(backoff, _)| backoff);
             match (purge(&remote, topic_id).await, first) {
                 (Ok(true), Some(_)) => remote.request(RemoteChange::Purged(topic_id)),
                 (Ok(true), None) => drop(first_purges.insert(topic_id, context.io.now())),
                 (Ok(false), _) => {}
-                (Err(_), _) => break,
+                (Err(error), _) => {
+                    backoff.extend(&context.io, Backoff::MAX_IN_BACKGROUND);
+                    failures.insert(topic_id, (backoff, error));
+                    // During an outage, each further topic could take as long as a request's timeout.
+                    if remote.check_owner().await.is_err() {
+                        break;
+                    }
+                }
             }
         }
     }
@@ -47,12 +65,12 @@ pub(in crate::shard) async fn run_purges(remote: Rc<RemoteTier>) {
 async fn purge(remote: &RemoteTier, topic_id: Uuid) -> Result<bool, StoreError> {
     remote.check_owner().await?;
     let (mut after, mut is_empty) = (Some(String::new()), true);
+    let mut result = Ok(());
     while let Some(last) = after {
         let (listed, has_more) = remote.client.list(&names::topic_directory(topic_id), &last).await?;
         (after, is_empty) = (listed.last().filter(|_| has_more).cloned(), is_empty && listed.is_empty());
-        for name in listed {
-            remote.client.delete(name).await?;
-        }
+        result = result.and(remote.client.delete_all(listed, |_| true).await);
     }
+    result?;
     remote.check_owner().await.map(|()| is_empty)
 }

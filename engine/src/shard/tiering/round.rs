@@ -9,6 +9,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::RemoteTier;
 use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::YieldBudget;
@@ -68,6 +70,24 @@ impl RoundOwner for Round {
 
     fn has_lease(&self) -> bool {
         self.0.remote.has_lease(self.0.id)
+    }
+}
+
+/// A round whose records are in the store. It is kept while the store fails its last steps, so that the records are
+/// not uploaded again.
+pub(super) struct WrittenRound {
+    round: Rc<Round>,
+    writer: RoundWriter,
+    /// The pointer to commit.
+    next: RemotePointer,
+    manifest: Bytes,
+    /// The objects to delete after the commit.
+    pub dropped: Vec<String>,
+}
+
+impl WrittenRound {
+    pub(super) fn is_current(&self) -> bool {
+        self.round.is_current()
     }
 }
 
@@ -137,33 +157,52 @@ impl Leadership {
         Ok(())
     }
 
-    /// Uploads the sealed segments, commits a new manifest, and deletes the objects that it has dropped (TS7).
-    pub(super) async fn run_round(&self) -> Result<(), RoundError> {
-        let (id, remote, pointer) = (self.id, &self.remote, self.remote.pointer(self.id));
+    /// Uploads the sealed segments, and prepares the manifest that lists them (TS7).
+    pub(super) async fn write_round(&self) -> Result<WrittenRound, RoundError> {
+        let pointer = self.remote.pointer(self.id);
         let round = Rc::new(Round(self.clone(), pointer.sequence));
-        remote.claim().await?;
-        let mut manifest = Manifest::clone(&*remote.catalog.manifest(id, &pointer).await?);
+        self.remote.claim().await?;
+        let mut writer = RoundWriter::new(&self.remote.client, &self.pool, round.clone(), self.id, &pointer);
+        match self.write_objects(&mut writer, &round, &pointer).await {
+            Ok((next, manifest, mut dropped)) => {
+                dropped.extend(manifest_name(self.id, &pointer));
+                Ok(WrittenRound { round, writer, next, manifest, dropped })
+            }
+            Err(error) => {
+                writer.discard().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Writes all objects of the round after `pointer` but its manifest. Returns the result of [`RoundWriter::finish`].
+    async fn write_objects(
+        &self,
+        writer: &mut RoundWriter,
+        round: &Round,
+        pointer: &RemotePointer,
+    ) -> Result<(RemotePointer, Bytes, Vec<String>), RoundError> {
+        let id = self.id;
+        let remote = &self.remote;
+        let mut manifest = Manifest::clone(&*remote.catalog.manifest(id, pointer).await?);
         let image = self.context.image();
         let is_applied = self.log.borrow().remote() == super::remote_range(&image, id);
         let topic =
             image.topics.get(&id.topic_id).filter(|_| round.is_current() && is_applied).ok_or(RoundError::Obsolete)?;
-        let (start, mut end) = (self.next_start(&pointer), self.log.borrow().upload_start());
-        let (mut writer, mut added, mut end_epoch) =
-            (RoundWriter::new(&remote.client, &self.pool, round.clone(), id, &pointer), Vec::new(), pointer.end_epoch);
+        let (start, mut end) = (self.next_start(pointer), self.log.borrow().upload_start());
+        let mut end_epoch = pointer.end_epoch;
         let mut end_state = None;
         for segment in self.segments_to_upload() {
-            if let Some((object, state)) = self.upload(&mut writer, &round, end, &segment).await? {
-                end_state = Some(state);
-                end = object.to;
-                end_epoch = self.log.borrow().leader_epochs().epoch_of(end - 1).ok_or(RoundError::Obsolete)?;
-                added.push(object);
-            }
+            let (object, state) = self.upload(writer, round, end, &segment).await?;
+            end_state = Some(state);
+            end = object.to;
+            manifest.objects.push(object);
+            end_epoch = self.log.borrow().leader_epochs().epoch_of(end - 1).ok_or(RoundError::Obsolete)?;
         }
         if let Some(state) = end_state {
             let check = || round.check_log_from(end);
             manifest.crossing = self.find_crossing(&state, end, &manifest.crossing, check).await?;
         }
-        manifest.objects.append(&mut added);
         let manifest = Manifest {
             version: FORMAT_VERSION,
             topic: topic.name.clone(),
@@ -176,8 +215,16 @@ impl Leadership {
             end_epoch,
             ..manifest
         };
-        let (next, mut dropped) = writer.finish(&remote.catalog, manifest).await?;
-        dropped.extend(manifest_name(id, &pointer));
+        writer.finish(&remote.catalog, manifest).await
+    }
+
+    /// Writes the manifest of `written`, verifies the round's objects, and commits them (TS7).
+    pub(super) async fn commit(&self, written: &mut WrittenRound) -> Result<(), RoundError> {
+        let id = self.id;
+        let remote = &self.remote;
+        let WrittenRound { round, writer, next, manifest, dropped } = written;
+        let next = *next;
+        writer.put_manifest(manifest).await?;
         if planted!(EvictsBeforeCommit) {
             let range = RemoteRange { end: next.end, end_epoch: next.end_epoch, ..self.log.borrow().remote() };
             self.log.borrow_mut().set_remote(range);
@@ -201,15 +248,16 @@ impl Leadership {
         if (applied.sequence, applied.nonce) != (next.sequence, next.nonce) {
             return Err(RoundError::Obsolete);
         }
-        self.delete(dropped).await
+        Ok(())
     }
 
-    /// Returns the segments that are due for upload and not wholly uploaded (TS8).
+    /// Returns the segments that are due for upload and not wholly uploaded (TS8). A segment that compaction has emptied
+    /// is left to the object of the next one.
     fn segments_to_upload(&self) -> Vec<Segment> {
         let (log, mut bytes) = (self.log.borrow(), 0);
         let newest = log.uploadable_segments(self.context.io.wall_clock_ms()).find(|segment| segment.size > 0);
         let end = newest.map_or(0, |segment| segment.end_offset);
-        let waiting = log.segments().iter().filter(|it| it.end_offset > log.upload_start());
+        let waiting = log.segments().iter().filter(|it| it.size > 0 && it.end_offset > log.upload_start());
         let fits = |segment: &&Segment| {
             let has_space = bytes < MAX_ROUND_BYTES;
             bytes += segment.size;
@@ -218,15 +266,15 @@ impl Leadership {
         waiting.take_while(fits).take(MAX_ROUND_OBJECTS).copied().collect()
     }
 
-    /// Writes the object from `from` to the last batch of `segment`, and returns it with the log state at its end.
-    /// Returns `None` if there is no such batch.
+    /// Writes the object from `from` to the end of `segment`, and returns it with the log state at its end. If compaction
+    /// has removed the last records, the object ends with an empty batch, which moves consumers to that end.
     async fn upload(
         &self,
         writer: &mut RoundWriter,
         round: &Round,
         from: i64,
         segment: &Segment,
-    ) -> Result<Option<(Entry, LogState)>, RoundError> {
+    ) -> Result<(Entry, LogState), RoundError> {
         let (io, opened, log) = (&self.context.io, &self.store.open_segments, &self.log);
         let check = || round.check_log_from(from);
         let mut object = writer.begin_object(from);
@@ -237,15 +285,10 @@ impl Leadership {
             let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };
             log.borrow().covered_end_offset(offsets.clone(), &chunks).ok_or_else(corrupt)?;
-            if chunks.is_empty() {
-                break;
-            }
+            let chunks = if chunks.is_empty() { vec![log.borrow().gap_batch(offsets.end)] } else { chunks };
             writer.append(&mut object, &chunks);
         }
         writer.end_part(&mut object).await?;
-        if object.end() == from {
-            return Ok(None);
-        }
         let aborted = reader::aborted_transactions(io, log, opened, from, object.end()).await;
         let state = LogState::at(io, opened, log, object.end()).await;
         check()?;
@@ -258,14 +301,15 @@ impl Leadership {
             aborted.retain(|it| it.last_offset < object.end());
         }
         let state = state?;
-        Ok(Some((writer.end_object(object, aborted, &state, received_s).await?, state)))
+        Ok((writer.end_object(object, aborted, &state, received_s).await?, state))
     }
 
-    /// Deletes the partition's objects that no commit can name any more (TS13). Returns true if the store needs
-    /// another commit, because objects remain that only the next commit decides on or the manifest's start is outdated.
+    /// Deletes the partition's objects that no commit can name any more (TS13). Freezes the partition instead if the
+    /// store has a commit that the metadata has forgotten (TS25).
     ///
-    /// Freezes the partition instead if the store has a commit that the metadata has forgotten (TS25).
-    pub(super) async fn sweep(&self) -> Result<bool, RoundError> {
+    /// Calls `on_current` as soon as the metadata is known to be current. The argument is true if the store needs another
+    /// commit, because objects remain that only the next commit decides on or the manifest's start is outdated.
+    pub(super) async fn sweep(&self, on_current: impl FnOnce(bool)) -> Result<(), RoundError> {
         let (id, remote, pointer) = (self.id, &self.remote, self.remote.pointer(self.id));
         remote.check_owner().await?;
         let mut listed = remote.client.list_all(&names::partition_directory(id)).await?;
@@ -283,6 +327,7 @@ impl Leadership {
             return self.freeze(&pointer).await;
         }
         let manifest = remote.catalog.manifest(id, &pointer).await?;
+        on_current(has_undecided || pointer.has_records() && manifest.start < pointer.start);
         let mut named: BTreeSet<String> = manifest.entries().flat_map(|entry| entry.names(id)).collect();
         named.extend(manifest_name(id, &pointer));
         for page in &manifest.pages {
@@ -291,11 +336,10 @@ impl Leadership {
         let decided = pointer.sequence + u64::from(planted!(SweepsNextCommit));
         let is_decided = |name: &str| names::parse(name).is_some_and(|(sequence, _)| sequence <= decided);
         listed.retain(|name| is_decided(name) && !named.contains(name));
-        let is_outdated = pointer.has_records() && manifest.start < pointer.start;
-        self.delete(listed).await.map(|()| has_undecided || is_outdated)
+        self.delete(listed).await
     }
 
-    async fn freeze(&self, pointer: &RemotePointer) -> Result<bool, RoundError> {
+    async fn freeze(&self, pointer: &RemotePointer) -> Result<(), RoundError> {
         // With old metadata, a later commit is no surprise. The controller then rejects the request, because the leader
         // epoch has changed, unless tiering was switched off and on meanwhile.
         let round = Round(self.clone(), pointer.sequence);
@@ -304,20 +348,23 @@ impl Leadership {
         Err(RoundError::Obsolete)
     }
 
-    async fn delete(&self, names: Vec<String>) -> Result<(), RoundError> {
-        for name in names {
+    /// Deletes objects that no commit can name any more. After an error, the next sweep finds those that remain.
+    pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), RoundError> {
+        // A deleted topic has no pointer, and its purge deletes the objects.
+        let is_allowed = || {
+            !self.remote.pointer(self.id).is_frozen
+                && self.context.image.borrow().topics.contains_key(&self.id.topic_id)
+        };
+        let may_delete = |name: &str| {
             let pointer = self.remote.pointer(self.id);
-            // A deleted topic has no pointer, and its purge deletes the objects.
-            if pointer.is_frozen || !self.context.image.borrow().topics.contains_key(&self.id.topic_id) {
-                return Err(RoundError::Obsolete);
-            }
-            let is_decided = names::parse(&name).is_some_and(|(sequence, _)| sequence <= pointer.sequence);
+            let is_decided = names::parse(name).is_some_and(|(sequence, _)| sequence <= pointer.sequence);
             assert!(
-                is_decided && manifest_name(self.id, &pointer).is_none_or(|current| current != name),
+                !is_allowed() || is_decided && manifest_name(self.id, &pointer).is_none_or(|current| current != name),
                 "tiered storage TS13: {name} must not be deleted while the pointer is {pointer:?}"
             );
-            self.remote.client.delete(name).await?;
-        }
-        Ok(())
+            is_allowed()
+        };
+        self.remote.client.delete_all(names, may_delete).await?;
+        is_allowed().then_some(()).ok_or(RoundError::Obsolete)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A periodic pass does the work that needs no store, so that retention limits the disk during an outage. It queues the
 //! partitions that have other work. Each partition has at most one job at a time (TS7), and an idle one has none.
+//!
+//! A job is a sequence of steps, each of which fails and backs off by itself. No job waits for a failing store, and the
+//! jobs of stalled partitions have their own workers, so a failure delays neither other steps nor other partitions (TS28).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -9,11 +12,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::markers::lost_markers;
-use super::round::Leadership;
+use super::round::{Leadership, WrittenRound};
 use super::{RemoteTier, TierStatus};
 use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::{Class, Instant, YieldBudget};
 use crate::log::PartitionId;
+use crate::remote::backoff::Backoff;
 use crate::remote::client::LaneLimits;
 use crate::remote::memory::MemoryPool;
 use crate::remote::writer::RoundError;
@@ -22,6 +26,7 @@ use crate::shard::fetch::Fetcher;
 use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{ReplicaEvents, Upcall};
+use crate::stats::RemoteTask;
 
 /// The memory for upload buffers, in 64ths of the core's memory.
 const BUFFER_SHARES: usize = 2;
@@ -34,6 +39,30 @@ const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
 const STARTUP_PERIOD: Duration = Duration::from_mins(10);
 const FROZEN: &str = "it is frozen, because the store may be newer than the metadata; run `corelog remote adopt`";
 
+/// A part of a job, in the order in which failures are reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Markers,
+    Round,
+    Retention,
+    /// The sweep, and the deletions after a commit.
+    Deletion,
+}
+
+/// The failure of a step's last attempt.
+#[derive(Default)]
+struct Failure {
+    reason: String,
+    backoff: Backoff,
+}
+
+/// The jobs that wait for a worker, and the number of workers that take them.
+#[derive(Default)]
+struct JobQueue {
+    jobs: RefCell<VecDeque<Leadership>>,
+    workers: Cell<usize>,
+}
+
 /// The scheduler's state for a partition that this broker leads.
 #[derive(Default)]
 struct Schedule {
@@ -43,15 +72,29 @@ struct Schedule {
     is_busy: bool,
     next_job: Instant,
     next_sweep: Instant,
-    /// True once a sweep has succeeded. No round starts before that.
+    /// True once a sweep has found that the metadata is not older than the store. No round starts before that.
     is_swept: bool,
     /// True if a round is due even without a segment to upload: to let a sweep delete the objects of an abandoned
     /// round, or to write a raised log start offset into the manifest, where a restore finds it.
     needs_commit: bool,
     /// The pointer's start at the last pass.
     start: i64,
-    /// The reason why the last job failed, or that the partition is frozen. It has been logged.
-    stall_reason: Option<String>,
+    /// The round whose manifest or verification has failed.
+    written: Option<Box<WrittenRound>>,
+    failures: BTreeMap<Step, Failure>,
+    /// True if the partition was frozen at the last pass. That has been logged.
+    is_frozen: bool,
+}
+
+impl Schedule {
+    fn is_stalled(&self) -> bool {
+        self.is_frozen || !self.failures.is_empty()
+    }
+
+    /// Returns true if `step` should run: when its back-off ends if it has failed, and otherwise if it `has_work`.
+    fn is_due(&self, step: Step, now: Instant, has_work: impl FnOnce() -> bool) -> bool {
+        self.failures.get(&step).map_or_else(has_work, |failure| now >= failure.backoff.until)
+    }
 }
 
 /// Uploads segments, applies retention to the remote tier, and deletes its obsolete objects.
@@ -63,8 +106,8 @@ pub(crate) struct Uploader {
     replicas: Upcall<dyn ReplicaEvents>,
     pool: Rc<MemoryPool>,
     schedules: RefCell<BTreeMap<PartitionId, Schedule>>,
-    queue: RefCell<VecDeque<Leadership>>,
-    workers: Cell<usize>,
+    /// The jobs of the partitions that are not stalled, and of those that are.
+    queues: [JobQueue; 2],
     started: Instant,
 }
 
@@ -84,8 +127,7 @@ impl Uploader {
             replicas: replicas.clone(),
             pool: MemoryPool::new(&context.memory_budget, BUFFER_SHARES),
             schedules: RefCell::default(),
-            queue: RefCell::default(),
-            workers: Cell::new(0),
+            queues: Default::default(),
             started: context.io.now(),
         }
     }
@@ -101,13 +143,18 @@ impl Uploader {
             let interval = Duration::from_millis(self.setting("remote.log.manager.task.interval.ms").max(1) as u64);
             let max_workers = self.apply_limits();
             self.remote.reader.expire();
+            let failed_read = self.remote.reader.lasting_failure().map(|(id, error)| {
+                format!("consumers do not get the evicted records of {} ({error})", self.context.partition_name(id))
+            });
+            io.stats().remote.set_failure(RemoteTask::Read, failed_read);
             let now_ms = self.context.steady_clock.trusted_now_ms(io);
             let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
             let (mut lag_bytes, mut bytes, mut oldest_s) = (0, 0, u32::MAX);
             for id in ids {
                 yield_budget.spend(1).await;
                 let Some(leadership) = self.leadership(id) else { continue };
-                for segment in leadership.log.borrow().uploadable_segments(io.wall_clock_ms()) {
+                for segment in leadership.log.borrow().uploadable_segments(io.wall_clock_ms()).filter(|it| it.size > 0)
+                {
                     lag_bytes += segment.size;
                     // A receive time of 0 is unknown.
                     oldest_s = if segment.received_s == 0 { oldest_s } else { oldest_s.min(segment.received_s) };
@@ -117,14 +164,16 @@ impl Uploader {
             }
             let (mut schedules, stats) = (self.schedules.take(), &io.stats().remote);
             schedules.retain(|id, schedule| schedule.is_busy || self.context.leads_in(*id).is_some());
-            stats.stalled_partitions.set(schedules.values().filter(|it| it.stall_reason.is_some()).count() as i64);
+            stats.stalled_partitions.set(schedules.values().filter(|it| it.is_stalled()).count() as i64);
             self.schedules.replace(schedules);
             stats.lag_bytes.set(lag_bytes as i64);
             stats.lag_seconds.set(io.wall_clock_s().saturating_sub(oldest_s).into());
             stats.bytes.set(bytes as i64);
-            while self.workers.get() < max_workers.min(self.queue.borrow().len()) {
-                self.workers.update(|count| count + 1);
-                io.spawn(Class::Maintenance, self.clone().work());
+            for (index, queue) in self.queues.iter().enumerate() {
+                while queue.workers.get() < max_workers.min(queue.jobs.borrow().len()) {
+                    queue.workers.update(|count| count + 1);
+                    io.spawn(Class::Maintenance, self.clone().work(index));
+                }
             }
             io.sleep(interval.min(MAX_PASS_INTERVAL)).await;
         }
@@ -153,8 +202,7 @@ impl Uploader {
                         .schedules
                         .borrow()
                         .get(&id)
-                        .and_then(|it| it.stall_reason.clone())
-                        .filter(|it| it != FROZEN),
+                        .and_then(|it| Some(it.failures.values().next()?.reason.clone())),
                 },
             })
         };
@@ -235,8 +283,7 @@ impl Uploader {
             schedule.needs_commit |= pointer.has_records() && pointer.oldest.end > pointer.start;
         }
         let has_lost_markers = self.context.partitions.borrow().get(id).is_some_and(|it| it.has_lost_markers());
-        if pointer.is_frozen && schedule.stall_reason.as_deref() != Some(FROZEN) {
-            schedule.stall_reason = Some(FROZEN.to_owned());
+        if !std::mem::replace(&mut schedule.is_frozen, pointer.is_frozen) && pointer.is_frozen {
             tracing::error!(
                 partition = %log.borrow().name,
                 "the partition's remote tier is frozen, because the store may have commits that the metadata has lost. \
@@ -244,80 +291,136 @@ impl Uploader {
             );
         }
         let is_due = now >= schedule.next_job
-            || schedule.stall_reason.is_none() && leadership.uploadable_bytes() >= URGENT_BYTES;
+            || !schedule.failures.contains_key(&Step::Round) && leadership.uploadable_bytes() >= URGENT_BYTES;
         let has_work = || {
-            now >= schedule.next_sweep
-                || is_tiered
-                    && (schedule.needs_commit || leadership.needs_round() || leadership.is_retention_due(now_ms))
+            schedule.is_due(Step::Markers, now, || false)
+                || schedule.is_due(Step::Deletion, now, || now >= schedule.next_sweep)
+                || schedule.is_due(Step::Round, now, || is_tiered && schedule.needs_commit || leadership.needs_round())
+                || schedule.is_due(Step::Retention, now, || is_tiered && leadership.is_retention_due(now_ms))
         };
         if has_lost_markers || is_due && !pointer.is_frozen && has_work() {
             (schedule.is_busy, schedule.next_job) = (true, now + interval);
-            let mut queue = self.queue.borrow_mut();
+            let mut queue = self.queues[usize::from(schedule.is_stalled())].jobs.borrow_mut();
             if has_lost_markers { queue.push_front(leadership) } else { queue.push_back(leadership) }
         }
     }
 
-    async fn work(self: Rc<Self>) {
-        while let Some(leadership) = self.next_job() {
-            let result = self.run_job(&leadership).await;
-            self.update(leadership.id, |schedule| {
-                schedule.is_busy = false;
-                match &result {
-                    Ok(()) => schedule.stall_reason = None,
-                    Err(RoundError::Obsolete) => {}
-                    // The client logs the failures of the whole store.
-                    Err(RoundError::Store(error)) if !error.kind.is_object_lost() => schedule.stall_reason = Some(error.to_string()),
-                    Err(error) if schedule.stall_reason.replace(error.to_string()).is_some() => {}
-                    Err(error) => tracing::error!(
-                        partition = %leadership.log.borrow().name,
-                        "cannot update the partition's remote tier ({error}); its segments stay on the local disk. Will retry"
-                    ),
-                }
-            });
+    /// Runs the jobs of the queue with the index `queue`, until it is empty.
+    async fn work(self: Rc<Self>, queue: usize) {
+        let queue = &self.queues[queue];
+        let next_job = || queue.jobs.borrow_mut().pop_front().filter(|_| !self.context.is_shutting_down());
+        while let Some(leadership) = next_job() {
+            self.run_job(&leadership).await;
+            self.update(leadership.id, |schedule| schedule.is_busy = false);
         }
-        self.workers.update(|count| count - 1);
-    }
-
-    fn next_job(&self) -> Option<Leadership> {
-        self.queue.borrow_mut().pop_front().filter(|_| !self.context.is_shutting_down())
+        queue.workers.update(|count| count - 1);
     }
 
     fn update<T>(&self, id: PartitionId, change: impl FnOnce(&mut Schedule) -> T) -> T {
         change(self.schedules.borrow_mut().get_mut(&id).expect("a partition with a job has a schedule"))
     }
 
-    async fn run_job(&self, leadership: &Leadership) -> Result<(), RoundError> {
-        let (id, io) = (leadership.id, &self.context.io);
-        self.restore_markers(leadership).await?;
+    /// Runs the steps that are due. Returns `None` if the job has ended early.
+    async fn run_job(&self, leadership: &Leadership) -> Option<()> {
+        let id = leadership.id;
+        let io = &self.context.io;
+        let is_due = |step, has_work: bool| self.update(id, |schedule| schedule.is_due(step, io.now(), || has_work));
+        is_due(Step::Markers, true).then_some(())?;
+        self.record(leadership, Step::Markers, self.restore_markers(leadership).await)?.then_some(())?;
         if self.remote.pointer(id).is_frozen || self.context.leads_in(id) != Some(leadership.epoch) {
-            return Err(RoundError::Obsolete);
+            return None;
         }
         let now_ms = self.context.steady_clock.trusted_now_ms(io);
-        if leadership.log.borrow().is_tiered() && leadership.is_retention_due(now_ms) {
-            leadership.apply_retention(now_ms).await?;
+        if is_due(Step::Retention, true) {
+            let has_work = leadership.log.borrow().is_tiered() && leadership.is_retention_due(now_ms);
+            let result = if has_work { leadership.apply_retention(now_ms).await } else { Ok(()) };
+            self.record(leadership, Step::Retention, result)?;
         }
         // The listing also reveals metadata that is older than the store, before a round could overwrite its history.
-        if self.update(id, |schedule| !schedule.is_swept || io.now() >= schedule.next_sweep) {
-            self.sweep(leadership).await?;
+        if is_due(Step::Deletion, self.update(id, |schedule| !schedule.is_swept || io.now() >= schedule.next_sweep)) {
+            self.record(leadership, Step::Deletion, self.sweep(leadership).await)?;
         }
-        let needs_commit = self.update(id, |schedule| schedule.needs_commit);
-        if leadership.needs_round() || needs_commit && leadership.log.borrow().is_tiered() {
-            let result = leadership.run_round().await;
-            if result.is_err() || needs_commit {
-                self.update(id, |schedule| schedule.next_sweep = io.now());
+        if self.update(id, |schedule| schedule.is_swept) && is_due(Step::Round, true) {
+            let (dropped, result) = match self.run_round(leadership).await {
+                Ok(dropped) => (dropped, Ok(())),
+                Err(error) => (Vec::new(), Err(error)),
+            };
+            self.record(leadership, Step::Round, result)?;
+            // A success here says nothing about the objects that earlier deletions have left.
+            if let Err(error) = leadership.delete(dropped).await {
+                self.record(leadership, Step::Deletion, Err(error))?;
             }
-            result?;
         }
-        Ok(())
+        Some(())
+    }
+
+    /// Records the `result` of a step. Returns whether the step has succeeded, or `None` if the job is obsolete.
+    fn record(&self, leadership: &Leadership, step: Step, result: Result<(), RoundError>) -> Option<bool> {
+        let error = match result {
+            Ok(()) => {
+                self.update(leadership.id, |schedule| schedule.failures.remove(&step));
+                return Some(true);
+            }
+            Err(RoundError::Obsolete) => return None,
+            Err(error) => error,
+        };
+        let is_new = self.update(leadership.id, |schedule| {
+            let failure = schedule.failures.entry(step).or_default();
+            failure.backoff.extend(&self.context.io, Backoff::MAX_IN_BACKGROUND);
+            std::mem::replace(&mut failure.reason, error.to_string()).is_empty()
+        });
+        // The client logs the requests that the store does not serve.
+        if is_new && !matches!(&error, RoundError::Store(error) if !error.kind.is_object_lost()) {
+            tracing::error!(
+                partition = %leadership.log.borrow().name,
+                "cannot update the partition's remote tier ({error}); its segments stay on the local disk. Will retry"
+            );
+        }
+        Some(false)
     }
 
     async fn sweep(&self, leadership: &Leadership) -> Result<(), RoundError> {
-        let needs_commit = leadership.sweep().await?;
-        let next_sweep = self.context.io.now() + SWEEP_INTERVAL;
-        self.update(leadership.id, |it| {
-            (it.is_swept, it.needs_commit, it.next_sweep) = (true, needs_commit, next_sweep)
-        });
+        let on_current = |needs_commit| {
+            self.update(leadership.id, |schedule| {
+                schedule.is_swept = true;
+                schedule.needs_commit = needs_commit;
+            })
+        };
+        leadership.sweep(on_current).await?;
+        self.update(leadership.id, |schedule| schedule.next_sweep = self.context.io.now() + SWEEP_INTERVAL);
         Ok(())
+    }
+
+    /// Runs a round if one is needed, or continues the one that has failed. Returns the objects that the commit has dropped.
+    async fn run_round(&self, leadership: &Leadership) -> Result<Vec<String>, RoundError> {
+        let id = leadership.id;
+        let needs_commit = self.update(id, |schedule| schedule.needs_commit) && leadership.log.borrow().is_tiered();
+        let kept = self.update(id, |schedule| schedule.written.take()).filter(|written| written.is_current());
+        if kept.is_none() && !needs_commit && !leadership.needs_round() {
+            return Ok(Vec::new());
+        }
+        let round = async {
+            let mut written = match kept {
+                Some(written) => written,
+                None => Box::new(leadership.write_round().await?),
+            };
+            match leadership.commit(&mut written).await {
+                Ok(()) => Ok(written.dropped),
+                Err(RoundError::Store(error)) if !error.kind.is_object_lost() => {
+                    self.update(id, |schedule| schedule.written = Some(written));
+                    Err(error.into())
+                }
+                Err(error) => Err(error),
+            }
+        };
+        let result = round.await;
+        self.update(id, |schedule| {
+            if result.is_err() || needs_commit {
+                schedule.next_sweep = self.context.io.now();
+            }
+            schedule.needs_commit &= result.is_err();
+        });
+        result
     }
 
     /// Appends the markers that the log has lost, as the manifest has them (TS17).

@@ -85,10 +85,12 @@ impl AdminClient {
         if ids.is_empty() {
             return Err(AdminError::invalid(format!("Group {name} has no offsets; name the topics with --topic")));
         }
-        let (starts, ends) =
-            (self.all_offsets(&ids, OffsetSpec::Earliest)?, self.all_offsets(&ids, OffsetSpec::Latest)?);
+        let (starts, ends) = (
+            self.every_offset(ids.iter().cloned(), OffsetSpec::Earliest)?,
+            self.every_offset(ids.iter().cloned(), OffsetSpec::Latest)?,
+        );
         let by_time = match to {
-            SeekTarget::Time(ms) => self.all_offsets(&ids, OffsetSpec::Timestamp(ms))?,
+            SeekTarget::Time(ms) => self.every_offset(ids.iter().cloned(), OffsetSpec::Timestamp(ms))?,
             _ => BTreeMap::new(),
         };
         let change = |id: TopicPartition| {
@@ -120,7 +122,7 @@ impl AdminClient {
             let message = format!("Group {from} has no such offsets to copy; run `corelog group describe {from}`");
             return Err(AdminError::new(ErrorKind::NotFound, message));
         }
-        let ends = self.all_offsets(&copied.keys().cloned().collect(), OffsetSpec::Latest)?;
+        let ends = self.every_offset(copied.keys().cloned(), OffsetSpec::Latest)?;
         let changes = copied.into_iter().filter_map(|(id, it)| {
             let (old, new, end) = (old.get(&id).and_then(|it| it.committed), it.committed?, ends[&id]);
             let TopicPartition { topic, partition } = id;
@@ -182,15 +184,5 @@ impl AdminClient {
             }
         }
         Ok(ids)
-    }
-
-    /// Looks up an offset of every partition, or fails.
-    fn all_offsets(
-        &self,
-        ids: &BTreeSet<TopicPartition>,
-        spec: OffsetSpec,
-    ) -> AdminResult<BTreeMap<TopicPartition, i64>> {
-        let listed = self.list_offsets(ids.iter().cloned(), spec)?.into_iter();
-        listed.map(|(id, it)| it.map_err(|error| error.about(&id)).map(|it| (id, it.offset))).collect()
     }
 }

@@ -81,7 +81,9 @@ fn a_time_after_all_evicted_records_needs_no_store() {
         }
         tiered.produce("t", 0, &[100], 10);
         let end = 2 + i64::from(is_uploaded);
-        tiered.await_that(10, "the upload", || tiered.broker.remote_status()["partitions"][0]["remote_end_offset"] == end);
+        tiered.await_that(10, "the upload", || {
+            tiered.broker.remote_status()["partitions"][0]["remote_end_offset"] == end
+        });
         tiered.store.set_mode(StoreMode::Hung);
         tiered.broker.restart();
         for (timestamp, offset) in [(50, 2), (MAX_TIMESTAMP, 2), (101, -1)] {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use engine::io::sim::store::StoreMethod;
 use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
 use engine::record::BatchBuilder;
+use engine::stats::RemoteTask;
 
 use super::{EVICTED, Tiered, fetch_request, secs};
 
@@ -62,8 +63,12 @@ fn uploads_continue_without_deletions_and_without_listings() {
 
 #[test]
 fn refused_uploads_are_a_stall_and_leave_no_garbage() {
-    let refusals =
-        [(StoreMethod::Put, ""), (StoreMethod::Put, ".index"), (StoreMethod::Put, "manifest"), (StoreMethod::Get, ".log.")];
+    let refusals = [
+        (StoreMethod::Put, ""),
+        (StoreMethod::Put, ".index"),
+        (StoreMethod::Put, "manifest"),
+        (StoreMethod::Get, ".log."),
+    ];
     for (method, name) in refusals {
         let tiered = Tiered::new();
         tiered.create("t", 1, EVICTED);
@@ -119,7 +124,8 @@ fn a_topic_that_cannot_be_purged_is_reported_and_does_not_stop_other_purges() {
         tiered.add_object(name, 0);
     }
     tiered.refuse(StoreMethod::Delete, ".index");
-    let request = DeleteTopicsRequest { topic_names: vec!["a".into(), "b".into()], timeout_ms: 1_000, ..Default::default() };
+    let request =
+        DeleteTopicsRequest { topic_names: vec!["a".into(), "b".into()], timeout_ms: 1_000, ..Default::default() };
     tiered.request(request, 5);
     tiered.await_that(10, "only the indexes", || tiered.broker.objects("topics/").len() == 2);
     tiered.await_that(5, "a report", || tiered.reports(".index"));
@@ -151,6 +157,7 @@ fn failing_backups_are_reported() {
     tiered.refuse(StoreMethod::Put, "backup/");
     tiered.create("t", 1, &[]);
     tiered.await_that(10, "a report", || tiered.reports("backup/"));
+    assert_eq!(tiered.broker.metric(|core| core.remote.is_failing(RemoteTask::Backup).into()), 1);
     tiered.heal();
 }
 
@@ -182,9 +189,11 @@ fn segments_with_compaction_gaps_are_uploaded_once() {
             segment.iter().copied().for_each(&mut append);
             tiered.broker.run_for(secs(10));
         }
+        // This record seals the last segment, which can then be compacted.
+        append(true);
+        tiered.broker.run_for(secs(10));
         tiered.configure("t", "cleanup.policy", "delete");
         tiered.configure("t", "segment.ms", "3600000");
-        append(true);
         tiered.configure("t", "remote.storage.enable", "true");
         tiered.broker.run_for(secs(5));
         let manifests = tiered.broker.objects("manifest");

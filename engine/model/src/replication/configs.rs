@@ -27,6 +27,7 @@ const BASE: Cfg = Cfg {
     prefix: &[],
     elect: true,
     reassign: false,
+    moves: false,
     set_min: false,
     learn: true,
     q: false,
@@ -61,6 +62,8 @@ const PENDING: Cfg = Cfg { pending: true, lag: 2, ..OUT };
 const SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, ..PENDING };
 /// Like `COLD_ALL`, with changes that take several entries.
 const COLD_SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL };
+/// A partition with one replica and a min of 2 is reassigned, by operations and by hand (R26).
+const MOVE: Cfg = Cfg { replicas: 1, isr: 0b001, moves: true, elect: false, epochs: 1, pepochs: 4, lag: 1, ..OUT };
 /// Two appends that compete for offset 0 in two epochs.
 const RIVAL: Cfg = Cfg { log: 1, appends: 2, epochs: 2, pepochs: 2, ..BASE };
 
@@ -85,6 +88,9 @@ pub fn correct() -> Vec<Cfg> {
         Cfg { name: "quick-rf2-split-loss", min: 2, losses: 1, ..SPLIT },
         Cfg { name: "quick-rf2-split-min", set_min: true, appends: 2, ..SPLIT },
         Cfg { name: "quick-rf2-split-unclean", unclean: true, min: 2, epochs: 4, pepochs: 5, ..SPLIT },
+        Cfg { name: "quick-move", ..MOVE },
+        Cfg { name: "quick-move-failover", epochs: 2, pepochs: 3, lag: 2, ..MOVE },
+        Cfg { name: "quick-move-rf2", replicas: 2, isr: 0b011, min: 3, ..MOVE },
         Cfg { name: "quick-rf2-unclean", ..UNCLEAN },
         Cfg { name: "quick-rf2-hole", log: 1, appends: 2, ..HOLE },
     ];
@@ -283,6 +289,19 @@ pub fn correct() -> Vec<Cfg> {
             ..BASE
         },
         Cfg {
+            name: "rf3-deep-move",
+            moves: true,
+            set_min: true,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 2,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
             name: "rf3-deep-reassign",
             reassign: true,
             set_min: true,
@@ -465,6 +484,8 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::REGISTER_AS_LEADER, Cfg { appends: 2, reboots: 1, ..SPLIT }),
         with(bug::UNCLEAN_LEADERLESS, Cfg { unclean: true, isr: 0b01, ..SPLIT }),
         with(bug::REVOKE_LATE, Cfg { losses: 1, ..SPLIT }),
+        with(bug::MOVE_MIN_LEADER_ONLY, MOVE),
+        with(bug::MOVE_KEEPS_ELR, Cfg { pepochs: 5, ..MOVE }),
         with(bug::ELR_LATE, Cfg { set_min: true, min: 2, ..SPLIT }),
     ]
 }

@@ -1,8 +1,9 @@
 //! Model of one partition's replication: its replicas and the controller's decisions about them.
 //!
 //! A replica is *electable* if it is in the ISR or the ELR. The *effective min* is the lesser of `min.insync.replicas`
-//! and the number of replicas. HW is the high watermark. `matched` is the offset up to which a follower's log is known
-//! to match its leader's. `proposed` is the set of replicas that the leader has requested to add to the ISR. The *epoch
+//! and the number of replicas (R26). HW is the high watermark. `matched` is the offset up to which a follower's log is
+//! known to match its leader's.
+//! `proposed` is the set of replicas that the leader has requested to add to the ISR. The *epoch
 //! start* is the leader's log end when its epoch began.
 //!
 //! # Rules
@@ -79,6 +80,10 @@
 //!   registration and unfencing wait. Every new controller looks for overdue elections. (b) A registration and a lower
 //!   min are committed *last*, no earlier than the entries that make replicas non-electable for them. A new min bumps
 //!   the partition epoch only if it changes the ELR.
+//! - **R26** A reassignment adds its new replicas at once. It completes, and drops the old ones, in the record that has
+//!   all added replicas in an unfenced ISR. A *move* is a reassignment with `keeps_min_isr`: until it ends, the added
+//!   replicas do not count for the effective min. The flag is in the partition's record, so the leader (R7) and the
+//!   controller (R15) use the same min.
 //!
 //! The `properties` module defines S1 to S11 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
 //! majority, is modelled but not implemented.
@@ -139,7 +144,8 @@ impl Run for Model {
         self.cfg.bugs & !bug::HOT_COPY != 0
     }
     fn size(&self) -> Size {
-        const QUICK: [&str; 4] = ["live-rf2-unclean", "live-split-rf3", "live-all-rf2-min1", "live-all-rf3-min1"];
+        const QUICK: [&str; 5] =
+            ["quick-move", "live-rf2-unclean", "live-split-rf3", "live-all-rf2-min1", "live-all-rf3-min1"];
         const LONG: u64 = bug::EXPAND_BEHIND_START | bug::OFFSET_ONLY | bug::NO_INCARNATION_ALTER | bug::ACK_PAST_HOLE;
         match self.cfg.name {
             _ if self.cfg.q => Size::Endless,
@@ -224,6 +230,8 @@ pub fn random(model: Model, seconds: u64) -> bool {
                         | Act::Fence { .. }
                         | Act::Elect(_)
                         | Act::RemoveReplica { .. }
+                        | Act::StartMove { .. }
+                        | Act::CancelMove
                         | Act::SetMin(_)
                         | Act::RequestShrink { .. }
                         | Act::FenceTogether

@@ -97,6 +97,8 @@ pub mod bug {
         54 UNCLEAN_LEADERLESS "unclean-if-leaderless" "an unclean election is allowed whenever there is no leader, even if a clean one is overdue";
         55 REVOKE_LATE "register-before-revoke" "a registration is committed first, and the lost disk stays electable until a later entry";
         56 ELR_LATE "min-before-elr" "a lower min.insync.replicas is committed first, and the ELR is cleared in a later entry";
+        57 MOVE_MIN_LEADER_ONLY "move-min-leader-only" "only the leader keeps the min during a move; the controller counts the added replicas for the ELR";
+        58 MOVE_KEEPS_ELR "move-keeps-elr" "a move that takes over a reassignment lowers the min, and leaves the ELR as it was";
         41 ACK_PAST_HOLE "ack-past-hole" "a follower acknowledges its durable end past a hole";
         26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
     }
@@ -129,6 +131,7 @@ pub struct Cfg {
     pub prefix: &'static [Act], // a directed scenario: the search starts after these events
     pub elect: bool,            // preferred election / controlled shutdown
     pub reassign: bool,         // add and remove replicas
+    pub moves: bool,            // reassignments that complete when the added replicas are in sync (R26)
     pub set_min: bool,          // the operator changes min.insync.replicas
     pub learn: bool,            // a follower learns a newer epoch from an append, not only from metadata
     pub q: bool,                // option Q: commit by majority
@@ -146,6 +149,9 @@ pub struct Meta {
     pub elr: Mask,
     pub fenced: Mask,
     pub replicas: Mask,
+    pub adding: Mask,
+    pub removing: Mask,
+    pub keeps_min: bool, // the replicas in `adding` do not raise the effective min
     pub min: u8,
     pub unclean: u8, // the last leader epoch that began uncleanly
     pub incarnation: [u8; N],
@@ -153,7 +159,21 @@ pub struct Meta {
 
 impl Meta {
     pub fn effective_min(&self) -> u32 {
-        (self.min as u32).min(size(self.replicas))
+        (self.min as u32).min(size(if self.keeps_min { self.replicas & !self.adding } else { self.replicas }))
+    }
+
+    /// R26. Ends a reassignment, and drops the replicas in `leaving`.
+    fn end_move(&mut self, leaving: Mask) {
+        self.replicas &= !leaving;
+        self.isr &= !leaving;
+        self.adding = 0;
+        self.removing = 0;
+    }
+
+    /// R26. Returns true if the reassignment can complete.
+    fn is_move_done(&self) -> bool {
+        let is_enough = size(self.removing) <= size(self.adding) || self.replicas & !self.removing & !self.isr == 0;
+        self.adding & !self.isr == 0 && is_enough && self.isr & self.fenced == 0
     }
 
     /// Returns true if the ISR has both fenced and unfenced members, so that a removal is pending (R23).
@@ -277,6 +297,8 @@ pub enum Act {
     QElect { heard: Mask, leader: u8 }, // option Q
     AddReplica(u8),
     RemoveReplica { broker: u8, choice: u8 },
+    StartMove { target: Mask, keeps_min: bool },
+    CancelMove,
     SetMin(u8),
     Apply(u8),
     ApplyLatest(u8),
@@ -318,6 +340,9 @@ impl Model {
             elr,
             fenced: 0,
             replicas: all,
+            adding: 0,
+            removing: 0,
+            keeps_min: false,
             min: c.min,
             unclean: 0,
             incarnation: [1; N],
@@ -353,7 +378,7 @@ impl Model {
             r.incarnation = 1;
             r.epoch = 1;
             r.role = if b == 0 { Role::Leader } else { Role::Follower };
-            if b >= c.replicas && !c.reassign {
+            if b >= c.replicas && !c.reassign && !c.moves {
                 *r = Replica { incarnation: 1, applied: NONE, ..Default::default() }; // this broker is unused
             }
         }
@@ -373,7 +398,7 @@ impl Model {
         for b in 0..n {
             let r = &s.replica[b];
             let i = b as u8;
-            if !has(cur.replicas, b) && !c.reassign {
+            if !has(cur.replicas, b) && !c.reassign && !c.moves {
                 continue;
             }
             if has(s.dead, b) {
@@ -521,6 +546,12 @@ impl Model {
         if c.set_min && c.split && cur.elr != 0 {
             out.push(Act::ClearElr);
         }
+        if c.moves {
+            for target in 1..(1 << N) {
+                out.extend([false, true].map(|keeps_min| Act::StartMove { target, keeps_min }));
+            }
+            out.push(Act::CancelMove);
+        }
         if c.set_min {
             out.push(Act::SetMin(if cur.min == 1 { 2 } else { 1 }));
         }
@@ -652,6 +683,20 @@ impl Model {
                 m.replicas &= !bit(broker as usize);
                 m.isr &= m.replicas;
                 m.isr != 0 && self.commit(&mut s, m, 0, choice, false)
+            }
+            Act::StartMove { target, keeps_min } => {
+                let mut m = *s.current();
+                // A reassignment that replaces another drops no replica before it completes.
+                m.adding = target & (!m.replicas | m.adding);
+                m.removing = m.replicas & !target;
+                m.replicas |= target;
+                m.keeps_min |= keeps_min;
+                self.commit(&mut s, m, 0, 0, false)
+            }
+            Act::CancelMove => {
+                let mut m = *s.current();
+                m.end_move(m.adding);
+                m.isr != 0 && self.commit(&mut s, m, 0, 0, false)
             }
             Act::SetMin(v) => {
                 let mut m = *s.current();
@@ -1390,21 +1435,27 @@ impl Model {
     /// If `settle` is true, fenced members leave the ISR (R13); otherwise they stay pending (R23).
     fn commit(&self, s: &mut State, mut m: Meta, lost_disks: Mask, choice: u8, settle: bool) -> bool {
         let old = *s.current();
+        m.isr &= m.replicas;
+        if settle || !self.cfg.pending {
+            self.drop_fenced(&mut m);
+        }
+        if m.is_move_done() {
+            m.end_move(m.removing);
+        }
+        m.keeps_min &= m.adding != 0;
+        let keeps_elr = self.bug(bug::MOVE_KEEPS_ELR) && m.keeps_min && !old.keeps_min;
+        let min = Meta { keeps_min: m.keeps_min && !self.bug(bug::MOVE_MIN_LEADER_ONLY), ..m }.effective_min();
         let previously_electable = (old.isr | old.elr) & m.replicas & !lost_disks;
         let remembered = if self.bug(bug::REMEMBERED) { m.elr & !lost_disks } else { 0 };
         let elr = |m: &Meta| {
             if remembered & !m.isr != 0 {
                 remembered & !m.isr
-            } else if size(m.isr) >= m.effective_min() {
-                if self.bug(bug::STALE_ELR) { old.elr & m.replicas & !m.isr & !lost_disks } else { 0 }
+            } else if size(m.isr) >= min {
+                if self.bug(bug::STALE_ELR) || keeps_elr { old.elr & m.replicas & !m.isr & !lost_disks } else { 0 }
             } else {
                 previously_electable & !m.isr
             }
         };
-        m.isr &= m.replicas;
-        if settle || !self.cfg.pending {
-            self.drop_fenced(&mut m);
-        }
         m.elr = elr(&m);
         let valid = m.leader != NONE
             && has(m.isr, m.leader as usize)
@@ -1442,7 +1493,8 @@ impl Model {
         // R25: a new min needs no partition record unless it changes the ELR.
         let p = |m: &Meta| (m.leader, m.leader_epoch, m.isr, m.elr, m.replicas, if self.cfg.split { 0 } else { m.min });
         s.unfinished = false;
-        if p(&m) != p(&old) && m.partition_epoch == old.partition_epoch {
+        let reassignment = |m: &Meta| (m.adding, m.removing, m.keeps_min);
+        if (p(&m), reassignment(&m)) != (p(&old), reassignment(&old)) && m.partition_epoch == old.partition_epoch {
             m.partition_epoch += 1;
         }
         self.push(s, m)

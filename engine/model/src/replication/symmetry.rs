@@ -46,6 +46,7 @@ impl State {
                 m.min,
             ]);
             h.bytes(&[m.unclean, m.incarnation[p[0]], m.incarnation[p[1]], m.incarnation[p[2]]]);
+            h.bytes(&[mask(m.adding), mask(m.removing), m.keeps_min as u8]);
         }
         for i in 0..N {
             let r = &self.replica[p[i]];

@@ -1,7 +1,8 @@
 //! The runs of the tiering model and their limits.
 
 use super::bug::*;
-use super::spec::Budget;
+use super::spec::{Action, Budget};
+use super::transaction::{COMMIT, DATA};
 use crate::Size;
 
 #[derive(Clone, Copy)]
@@ -16,8 +17,31 @@ pub struct Cfg {
     pub(super) budget: Budget,
     /// Whether to check that the partition heals from every state.
     pub(super) liveness: bool,
+    /// Whether one producer runs a transaction.
+    pub(super) has_transaction: bool,
+    /// Whether a follower that restarts at the leader's log start loses the producer state. The replicas then disagree
+    /// about where the transaction begins.
+    pub(super) forgets_producer: bool,
+    /// The search starts after these actions.
+    pub(super) prefix: &'static [Action],
     pub(super) bugs: u64,
 }
+
+/// Retention deletes the first record of the open transaction.
+const FIRST_DELETED: &[Action] = &[Action::Write { leader: 0, kind: DATA }, Action::Retain(0)];
+
+/// The leader commits a transaction of three records and uploads the first. The follower has two of them.
+const PARTLY_UPLOADED: &[Action] = &[
+    Action::Write { leader: 0, kind: DATA },
+    Action::Write { leader: 0, kind: DATA },
+    Action::Replicate { leader: 0, follower: 1, resume_offset: 0 },
+    Action::Replicate { leader: 0, follower: 1, resume_offset: 0 },
+    Action::Write { leader: 0, kind: DATA },
+    Action::Write { leader: 0, kind: COMMIT },
+    Action::BeginRound { leader: 0, to: 1 },
+    Action::FinishPuts(0),
+    Action::Commit { round: 0 },
+];
 
 pub fn all() -> Vec<Cfg> {
     let base = Budget { rounds: 1, elections: 1, unclean: 1, ..Budget::default() };
@@ -30,6 +54,9 @@ pub fn all() -> Vec<Cfg> {
         records,
         budget,
         liveness: true,
+        has_transaction: false,
+        forgets_producer: false,
+        prefix: &[],
         bugs: 0,
     };
     let long = |name, records, budget| Cfg { size: Size::Long, ..quick(name, records, budget) };
@@ -43,7 +70,25 @@ pub fn all() -> Vec<Cfg> {
     let diverging = Cfg { isr: 0b11, ..quick("tiering-diverging", 1, Budget { elections: 3, shrinks: 1, ..base }) };
     let switching = quick("tiering-switching", 1, Budget { rounds: 2, switches: 2, ..base });
     let frozen = quick("tiering-frozen", 1, Budget { freezes: 1, switches: 1, ..base });
+    // An open transaction stops the uploads, so these runs do not check that the partition heals.
+    let transactional =
+        |name, records, budget| Cfg { has_transaction: true, liveness: false, ..quick(name, records, budget) };
+    let handover = Budget { elections: 2, unclean: 0, retentions: 1, ..base };
+    let disagreeing = Cfg { forgets_producer: true, ..transactional("tiering-disagreeing", 2, handover) };
+    let lost_marker = transactional("tiering-lost-marker", 3, base);
+    let twice_unclean = Budget { rounds: 2, elections: 2, unclean: 2, ..base };
+    let returning = Cfg { prefix: PARTLY_UPLOADED, ..transactional("tiering-revoked-returns", 4, twice_unclean) };
+    let after_deletion = |name| Cfg {
+        size: Size::Long,
+        prefix: FIRST_DELETED,
+        ..transactional(name, 3, Budget { unclean: 1, ..handover })
+    };
     vec![
+        disagreeing,
+        lost_marker,
+        returning,
+        after_deletion("tiering-agreeing-3"),
+        Cfg { forgets_producer: true, ..after_deletion("tiering-disagreeing-3") },
         retention,
         diverging,
         switching,
@@ -88,5 +133,9 @@ pub fn all() -> Vec<Cfg> {
         with(RESUME_OUTLIVES_OFF, switching),
         with(UNCLEAN_KEEPS_START, retention),
         with(UNCLEAN_THIS_EPOCH, diverging),
+        with(COMMIT_UNLISTED, disagreeing),
+        with(COMMIT_PART, lost_marker),
+        with(REVOKE_LOCALLY, lost_marker),
+        with(INDEX_REVOKED, returning),
     ]
 }

@@ -14,7 +14,7 @@
 //!   applied pointer names its manifest.
 //! - **TS7** A leader runs one round or sweep at a time. It requests the commit after all PUTs have finished, and
 //!   deletes the dropped objects after the round has succeeded.
-//! - **TS8** An object begins at `max(remote end, log start)` and ends at or below the HW.
+//! - **TS8** An object begins at `max(remote end, log start)` and ends at or below the last stable offset.
 //! - **TS10** A replica evicts below `min(remote end, HW)`, if the pointer is unfrozen and has the replica's
 //!   generation. An unclean epoch resets the HW to the local start.
 //! - **TS11** A full disk never moves the log start.
@@ -32,6 +32,10 @@
 //! - **TS16** After TS23 and TS12, if the pointer names objects and the log starts below the remote end, a replica
 //!   leads only if its log reaches that end with the pointer's last epoch. It resumes there from the store if its log
 //!   is shorter, or if *the unclean epoch is greater than the pointer's last epoch*. Otherwise it stays offline.
+//! - **TS17** The manifest lists the transaction if the uploader has it open at the remote end, with its outcome, its
+//!   last record and its marker. A new leader that has it open since below that end, and not that marker, appends
+//!   one. It commits only if its own last record is the listed one, and otherwise *revokes* a committed transaction.
+//!   *An unlisted transaction stays open.* Only the producer state, and no index, hides a revoked transaction.
 //! - **TS23** Switching off empties and unfreezes the pointer, sets its end to its start, and raises its sequence and
 //!   generation. Whenever the image *or an append* has a greater generation than the replica, the replica first stores
 //!   it together with log start := local start.
@@ -41,8 +45,11 @@
 //!
 //! # Abstractions
 //!
-//! A record is its offset and leader epoch. Every offset may be a segment boundary, and the HW stands for the last
-//! stable offset. Appends arrive and are durable immediately, also from a deposed leader. The ISR stands for the ELR
+//! A record is its offset, leader epoch and kind. Every offset may be a segment boundary. There is at most one
+//! transaction. A follower may lose the producer state when it restarts at the log start, so replicas may disagree
+//! about where the transaction begins. A restore is the unclean election of an empty replica.
+//!
+//! Appends arrive and are durable immediately, also from a deposed leader. The ISR stands for the ELR
 //! too. A restart of the leader is an election of the same replica. An image that catches up becomes the newest one.
 //!
 //! Requests to the store may take effect at any later time, so the invariants assume the worst: an object is missing
@@ -51,12 +58,14 @@
 //!
 //! # Limitations
 //!
-//! The model does not cover: transactions and producers (TS17); pages; reads (TS18 to TS22); corruption; the owner
-//! marker; topic deletion; a rollback of the metadata, adoption and restore (TS25, TS26); compaction bounds.
+//! The model does not cover: sequence numbers; pages; reads (TS18 to TS22); corruption; the owner marker; topic
+//! deletion; a rollback of the metadata, adoption and restore (TS25, TS26); compaction bounds; a coordinator that
+//! commits after an unclean election, which may have lost records of the open transaction, as in Kafka.
 
 mod configs;
 mod properties;
 mod spec;
+mod transaction;
 
 use stateright::{Model, Property};
 
@@ -89,6 +98,10 @@ pub mod bug {
         20 RESUME_OUTLIVES_OFF "resume-outlives-off" "TS14: only a new leader epoch cancels a resume from the store";
         21 UNCLEAN_KEEPS_START "unclean-keeps-start" "TS15: a follower keeps its log start across an unclean election";
         22 UNCLEAN_THIS_EPOCH "unclean-this-epoch" "TS16: a differing log resumes only in the unclean epoch itself";
+        23 COMMIT_UNLISTED "commit-unlisted" "TS17: a leader commits a transaction that the manifest does not list";
+        24 COMMIT_PART "commit-part" "TS17: a leader commits a transaction although its last records are lost";
+        25 REVOKE_LOCALLY "revoke-locally" "TS17: readers of the store are not told of a revoked transaction";
+        26 INDEX_REVOKED "index-revoked" "TS17: an index lists a revoked transaction as aborted";
     }
 }
 

@@ -4,6 +4,7 @@ use stateright::Property;
 
 use super::Cfg;
 use super::spec::{Action, Records, Replica, State};
+use super::transaction::{epoch_of, is_read_whole_or_not_at_all};
 
 pub fn all(cfg: &Cfg) -> Vec<Property<Cfg>> {
     let mut properties = vec![
@@ -17,6 +18,10 @@ pub fn all(cfg: &Cfg) -> Vec<Property<Cfg>> {
         Property::always("no eviction of an only copy", |_, s: &State| !s.has_evicted_only_copy),
         Property::always("no ISR member resumes with missing records", |_, s: &State| !s.has_resumed_short_isr_member),
     ];
+    if cfg.has_transaction {
+        properties.push(Property::always("no marker is guessed", |_, s: &State| !s.transaction.has_guessed_marker));
+        properties.push(Property::always("a transaction is read whole or not at all", is_read_whole_or_not_at_all));
+    }
     if cfg.liveness {
         properties.push(Property::always("heals", heals));
     }
@@ -52,7 +57,8 @@ fn committed_records_are_kept(s: &State) -> bool {
 /// An ISR member's effective log start passes a committed record only if a leader's retention deleted that record, or
 /// if the record was in the store when tiering was switched off.
 fn only_released_records_go(s: &State) -> bool {
-    let may_go = |offset: usize| s.committed[offset] == 0 || s.released[offset] & 1 << s.committed[offset] != 0;
+    let may_go =
+        |offset: usize| s.committed[offset] == 0 || s.released[offset] & 1 << epoch_of(s.committed[offset]) != 0;
     isr_members(s).all(|r| (0..effective_start(s, r)).all(may_go))
 }
 

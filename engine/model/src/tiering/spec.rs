@@ -2,14 +2,16 @@
 
 use std::fmt;
 
+use super::transaction::{ABORT, COMMIT, DATA, Producer, REVOKE, Transaction, epoch_of, kind_of};
 use super::{Cfg, bug::*};
 
-const MAX_RECORDS: usize = 3;
+/// Includes one marker that a leader writes by itself.
+const MAX_RECORDS: usize = 5;
 const MAX_REPLICAS: usize = 3;
 /// Includes two rounds for healing.
 const MAX_ROUNDS: usize = 5;
 
-/// The leader epoch of the record at each offset; 0 if there is no record or its epoch is unknown.
+/// The leader epoch and the kind of the record at each offset; 0 if there is no record or its epoch is unknown.
 pub type Records = [u8; MAX_RECORDS];
 
 /// Returns the records of `[from, to)`.
@@ -40,6 +42,10 @@ pub struct Pointer {
     pub end: u8,
     /// The leader epoch at `end - 1`, if the pointer names data objects.
     pub last_epoch: u8,
+    /// The producer state at `end`, from the last index.
+    pub producer: Producer,
+    /// The manifest's entry for a transaction that is open at `end`: the uploader's producer state after the marker.
+    pub crossing: Option<Producer>,
 }
 
 impl Pointer {
@@ -81,6 +87,7 @@ pub struct Resume {
     start: u8,
     generation: u8,
     epochs: Records,
+    producer: Producer,
     /// The leader that supplies the state, or `None` for the store.
     source: Option<u8>,
 }
@@ -93,6 +100,8 @@ pub struct Replica {
     pub unclean_epoch: u8,
     /// Covers `[start, end)`. Only `[local_start, end)` is on disk.
     pub log: Records,
+    /// The producer state at `local_start`.
+    pub producer: Producer,
     pub start: u8,
     pub local_start: u8,
     pub end: u8,
@@ -111,6 +120,7 @@ pub struct Replica {
 
 impl Replica {
     fn advance_start(&mut self, start: u8) {
+        self.producer = if start > self.end { Producer::default() } else { self.producer_at(start) };
         self.start = self.start.max(start);
         self.local_start = self.local_start.max(start);
         self.hw = self.hw.max(start);
@@ -119,7 +129,8 @@ impl Replica {
     }
 
     /// Replaces the log by an empty one at `offset`.
-    fn reset(&mut self, start: u8, offset: u8, epochs: Records) {
+    fn reset(&mut self, start: u8, offset: u8, epochs: Records, producer: Producer) {
+        self.producer = producer;
         (self.start, self.local_start, self.hw, self.end) = (start, offset, offset, offset);
         self.log = slice(epochs, start, offset);
         self.is_start_suspect = false;
@@ -171,6 +182,9 @@ pub struct State {
     pub stored: Objects,
     /// The objects for which a DELETE was sent.
     pub deleted: Objects,
+    /// The data objects whose index lists the transaction as aborted.
+    pub listing_abort: Objects,
+    pub transaction: Transaction,
     pub budget: Budget,
     // The remaining fields serve only the properties.
     /// The records that were committed since the last unclean election.
@@ -185,6 +199,11 @@ pub struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     Produce(u8),
+    /// The transaction's producer or coordinator has the leader append a record.
+    Write {
+        leader: u8,
+        kind: u8,
+    },
     /// One append. If the follower has to resume, it does so at `resume_offset`.
     Replicate {
         leader: u8,
@@ -243,25 +262,30 @@ impl State {
 
     fn release(&mut self, records: Records) {
         for (released, epoch) in self.released.iter_mut().zip(records).filter(|(_, epoch)| *epoch != 0) {
-            *released |= 1 << epoch;
+            *released |= 1 << epoch_of(epoch);
         }
     }
 }
 
 impl Cfg {
-    fn has(&self, bug: u64) -> bool {
+    pub fn has(&self, bug: u64) -> bool {
         self.bugs & bug != 0
     }
 
     pub fn init(&self) -> State {
-        assert!(self.records as usize <= MAX_RECORDS && self.budget.rounds as usize + 2 <= MAX_ROUNDS);
+        assert!((self.records as usize) < MAX_RECORDS && self.budget.rounds as usize + 2 <= MAX_ROUNDS);
         let metadata = Image { epoch: 1, is_tiered: true, ..Image::default() };
         let mut s = State { metadata, isr: self.isr, budget: self.budget, ..State::default() };
         for id in 0..self.replicas {
             s.replicas[id as usize] = Replica { image: metadata, epoch: 1, is_matched: id != 0, ..Replica::default() };
         }
         self.settle(&mut s);
-        s
+        self.prefix.iter().fold(s, |s, action| {
+            let mut enabled = Vec::new();
+            self.enabled(&s, &mut enabled);
+            assert!(enabled.contains(action), "{}: {action:?} is not enabled", self.name);
+            self.step(&s, *action)
+        })
     }
 
     pub fn enabled(&self, s: &State, out: &mut Vec<Action>) {
@@ -287,6 +311,9 @@ impl Cfg {
                 continue;
             }
             add(r.end < self.records, Action::Produce(id));
+            for kind in [DATA, COMMIT, ABORT] {
+                add(r.end < self.records && self.may_write(s, id, kind), Action::Write { leader: id, kind });
+            }
             add(budget.retentions > 0 && r.start < r.hw, Action::Retain(id));
             for follower in (0..self.replicas).filter(|&follower| follower != id) {
                 for resume_offset in r.local_start..=r.image.pointer.end.clamp(r.local_start, r.end) {
@@ -298,7 +325,8 @@ impl Cfg {
                 add(is_putting, Action::FinishPuts(id));
                 add(is_putting || self.has(DELETE_ON_TIMEOUT), Action::AbandonRound(id));
             } else if budget.rounds > 0 {
-                for to in 0..=if self.has(UPLOAD_UNSTABLE) { r.end } else { r.hw.max(r.image.pointer.end) } {
+                let stable_end = r.last_stable_offset().max(r.image.pointer.end);
+                for to in 0..=if self.has(UPLOAD_UNSTABLE) { r.end } else { stable_end } {
                     add(self.has_work(s, r, to), Action::BeginRound { leader: id, to });
                 }
             }
@@ -357,8 +385,15 @@ impl Cfg {
             Action::Produce(id) => {
                 let r = &mut s.replicas[id as usize];
                 s.has_reassigned_offset |= r.epoch == s.metadata.epoch && r.end < s.metadata.pointer.end;
-                r.log[r.end as usize] = r.epoch;
-                r.end += 1;
+                r.append(0);
+            }
+            Action::Write { leader, kind } => {
+                let r = &mut s.replicas[leader as usize];
+                match kind {
+                    DATA => s.transaction.records[r.end as usize] = DATA | r.epoch,
+                    _ => s.transaction.decision = kind,
+                }
+                r.append(kind);
             }
             Action::Replicate { leader, follower, resume_offset } => {
                 self.replicate(&mut s, leader, follower, resume_offset)
@@ -386,6 +421,7 @@ impl Cfg {
                 // A replica that has not yet applied the freeze cannot know that the objects are lost.
                 let is_stored = before.records_in(s.stored)[r.local_start as usize] != 0;
                 s.has_evicted_only_copy |= r.image.pointer.is_frozen && !is_stored;
+                r.producer = r.producer_at(r.local_start + 1);
                 r.local_start += 1;
                 r.hw = r.hw.max(r.local_start);
             }
@@ -467,7 +503,16 @@ impl Cfg {
             .filter(|&round| s.rounds[round as usize].records[r.start as usize..].iter().any(|&epoch| epoch != 0))
             .fold(0, |kept, round| kept | old.named & data_of(round));
         let mut pointer = Pointer { sequence: old.sequence + 1, named: kept | written, start: r.start, end: to, ..old };
-        pointer.last_epoch = if pointer.has_data() { r.log[to as usize - 1] } else { 0 };
+        pointer.last_epoch = if pointer.has_data() { epoch_of(r.log[to as usize - 1]) } else { 0 };
+        if to > from {
+            let ended = r.producer_at(r.end);
+            pointer.producer = r.producer_at(to);
+            pointer.crossing = pointer.producer.open_since().map(|_| ended);
+            let has_data = r.log[from as usize..to as usize].iter().any(|record| kind_of(*record) == DATA);
+            if has_data && (ended.outcome() == ABORT || ended.outcome() == REVOKE && self.has(INDEX_REVOKED)) {
+                s.listing_abort |= data_of(nonce);
+            }
+        }
         s.rounds[nonce as usize] = Round {
             sequence: pointer.sequence,
             written,
@@ -520,14 +565,16 @@ impl Cfg {
                 start: if distrusts_start { l.start } else { f.start.clamp(l.start, resume_offset) },
                 generation: l.generation,
                 epochs: slice(l.log, l.start, resume_offset),
+                producer: l.producer_at(resume_offset),
                 source: Some(leader),
             });
             if self.has(RESET_EARLY) {
-                f.reset(l.start, resume_offset, Records::default());
+                f.reset(l.start, resume_offset, Records::default(), Producer::default());
             }
         } else {
-            // Replication R19: an empty log at the leader's log start needs no log state.
-            f.reset(l.start, l.start, Records::default());
+            // Replication R19: an empty log at the leader's log start needs no leader epochs.
+            let producer = if self.forgets_producer { Producer::default() } else { l.producer };
+            f.reset(l.start, l.start, Records::default(), producer);
         }
     }
 
@@ -539,7 +586,7 @@ impl Cfg {
             (resume.start, resume.generation) = (source.start.clamp(resume.start, resume.offset), source.generation);
         }
         let r = &mut s.replicas[id as usize];
-        r.reset(resume.start, resume.offset, resume.epochs);
+        r.reset(resume.start, resume.offset, resume.epochs, resume.producer);
         r.generation = resume.generation.max(if self.has(RESUME_KEEPS_GENERATION) { r.generation } else { 0 });
     }
 
@@ -555,7 +602,8 @@ impl Cfg {
             r.advance_start(pointer.start);
         }
         let is_short = is_checked && r.end < pointer.end;
-        let differs = is_checked && r.log[pointer.end as usize - 1] != pointer.last_epoch && !self.has(LEAD_BY_OFFSET);
+        let differs =
+            is_checked && epoch_of(r.log[pointer.end as usize - 1]) != pointer.last_epoch && !self.has(LEAD_BY_OFFSET);
         let is_unclean = match self.has(UNCLEAN_THIS_EPOCH) {
             true => r.unclean_epoch == r.epoch,
             false => r.unclean_epoch > pointer.last_epoch,
@@ -568,10 +616,14 @@ impl Cfg {
                 start: r.start,
                 generation: pointer.generation,
                 epochs: s.records_in(pointer.named),
+                producer: pointer.producer,
                 source: None,
             });
         }
         s.replicas[id as usize] = r;
+        if r.is_leading {
+            self.restore_marker(s, id);
+        }
     }
 
     /// Takes the steps that follow an action without delay.
@@ -648,7 +700,7 @@ impl fmt::Display for State {
         write!(f, "{} isr {:03b} committed {:?}", self.metadata, self.isr, self.committed)?;
         write!(f, " stored {:#x} deleted {:#x}", self.stored, self.deleted)?;
         for (id, r) in self.replicas.iter().enumerate().filter(|(_, r)| r.epoch > 0) {
-            write!(f, " | {id}: e{} g{} {:?} ", r.epoch, r.generation, &r.log[..r.end as usize])?;
+            write!(f, " | {id}: e{} g{} {:x?} ", r.epoch, r.generation, &r.log[..r.end as usize])?;
             write!(f, "start {} local {} hw {}", r.start, r.local_start, r.hw)?;
             f.write_str(if r.is_leading { " leading" } else { "" })?;
             f.write_str(if r.resume.is_some() { " resuming" } else { "" })?;

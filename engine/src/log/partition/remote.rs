@@ -133,8 +133,8 @@ impl Log {
         self.producers.open_since(self.bounds.decided..end)
     }
 
-    /// Returns true if this log has the batch that was written at `offset` in the leader epoch `epoch`, or had it before
-    /// an eviction. It then also has all earlier batches of that leader's log.
+    /// Returns true if this log has the batch that was written at `offset` in the leader epoch `epoch`, or had it
+    /// before an eviction. It then also has all earlier batches of that leader's log.
     pub(crate) fn has_batch_of(&self, offset: i64, epoch: i32) -> bool {
         offset < self.log_end_offset() && self.leader_epochs().epoch_of(offset) == Some(epoch)
     }

@@ -30,8 +30,8 @@ fn entry_of(crossing: &[CrossingTransaction], producer_id: i64) -> Option<&Cross
 }
 
 /// Returns the outcome that a leader must give to the open transaction of `producer`, whose last record is at
-/// `last_offset`. Returns `None` if the transaction must stay open for its coordinator. `has` tells whether the leader's
-/// log has a batch.
+/// `last_offset`. Returns `None` if the transaction must stay open for its coordinator. `has` tells whether the
+/// leader's log has a batch.
 fn lost_outcome(
     crossing: &[CrossingTransaction],
     producer: &ActiveProducer,

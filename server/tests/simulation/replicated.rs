@@ -9,6 +9,7 @@ mod atomic;
 mod catch_up;
 pub(crate) mod compacted;
 mod corruption;
+pub(crate) mod disk_limit;
 mod known;
 mod lag;
 mod load;

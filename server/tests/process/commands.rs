@@ -40,18 +40,18 @@ const COMMANDS: [&str; 16] = [
     "quota delete --user a --yes",
 ];
 
-fn single_node(test: &str) -> (Folder, Broker, Cli) {
+pub(crate) fn single_node(test: &str) -> (Folder, Broker, Cli) {
     let folder = Folder::new(test);
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let cli = Cli::new(broker.address);
     (folder, broker, cli)
 }
 
-fn produce(cli: &Cli, words: &str, input: impl AsRef<[u8]>) {
+pub(crate) fn produce(cli: &Cli, words: &str, input: impl AsRef<[u8]>) {
     cli.run_with_input(&format!("topic produce {words}"), input.as_ref()).expect_status(0);
 }
 
-fn numbers(range: std::ops::Range<u32>) -> String {
+pub(crate) fn numbers(range: std::ops::Range<u32>) -> String {
     range.map(|number| format!("{number}\n")).collect()
 }
 

@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::cluster::{Cluster, is_healthy};
 
 /// Starts the nodes `0..count`, of which `voters` are controllers.
-fn start(name: u8, count: u8, voters: &[u8]) -> (Cluster, Cli) {
+pub(crate) fn start(name: u8, count: u8, voters: &[u8]) -> (Cluster, Cli) {
     let mut cluster = Cluster::new(name, voters);
     (0..count).for_each(|number| cluster.start(number, &[]));
     (0..count).for_each(|number| cluster.await_ready(number));

@@ -1,17 +1,23 @@
 //! A node's part in cluster operations: it passes clients' requests to the active controller, and measures its load.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::{Core, MaxDisk};
+use crate::controller::elections::Reassignment;
 use crate::controller::operations::api::{OperationsRequest, to_json};
 use crate::controller::operations::load::{LoadReport, Loads};
 use crate::controller::operations::status::Notes;
+use crate::controller::operations::steps::can_revert;
 use crate::controller::operations::{View, checks};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{DiskSpace, YieldBudget};
+use crate::io::YieldBudget;
 use crate::protocol::{ApiError, ErrorCode};
-use crate::shard::message::{Reply, Request};
+use crate::shard::message::{DiskReply, DiskRequest, ReplicaSpace, Reply, Request};
+
+const REVERT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of reassignments that one request cancels.
+const MAX_REVERTS: usize = 1_000;
 
 fn stopping() -> ApiError {
     ApiError::new(ErrorCode::RequestTimedOut, "This node is shutting down; try another one.")
@@ -63,35 +69,52 @@ impl Core {
             let Reply::LogSizes(logs) = reply.await? else { return None };
             sizes.extend(logs.into_iter().map(|log| (log.id, log.bytes)));
         }
-        let disks = self.disks().await.unwrap_or_default();
-        let total = (!disks.is_empty()).then(|| self.usable_space(&disks, sizes.iter().map(|(_, bytes)| bytes).sum()));
-        let of_each = disks.iter().map(|disk| self.usable_space(&[*disk], 0).1);
-        let max_replica_bytes = of_each.max().filter(|_| disks.len() > 1);
-        Some(LoadReport { max_replica_bytes, ..LoadReport::new(total, sizes) })
-    }
-
-    /// Measures the disks of the data directories that accept partitions.
-    async fn disks(&self) -> Option<Vec<DiskSpace>> {
-        let (config, mut disks) = (self.config(), BTreeMap::new());
-        for path in &config.data_dirs[..config.data_dirs.len() - config.retired_dirs] {
-            let space = self.io().disk_space(path).await.ok()?;
-            disks.insert(space.id, space);
+        let ReplicaSpace { disk, max_replica_bytes, .. } = self.replica_space(true).await?;
+        let counts_overhead = matches!(self.config().max_disk, Some(MaxDisk::Bytes(_)));
+        if planted!(PlanIgnoresDiskOverhead)
+            && let Some((capacity, _)) = disk.filter(|_| counts_overhead)
+        {
+            let used = sizes.iter().map(|(_, bytes)| bytes).sum::<u64>() + self.config().journal_bytes;
+            return Some(LoadReport::new(Some((capacity, capacity.saturating_sub(used))), sizes));
         }
-        Some(disks.into_values().collect())
+        Some(LoadReport { max_replica_bytes, counts_overhead, ..LoadReport::new(disk, sizes) })
     }
 
-    /// Returns the capacity and the free space of `disks` together, within `--max-disk`. `log_bytes` is the size of
-    /// their replicas.
-    fn usable_space(&self, disks: &[DiskSpace], log_bytes: u64) -> (u64, u64) {
-        let capacity: u64 = disks.iter().map(|disk| disk.bytes).sum();
-        let free: u64 = disks.iter().map(|disk| disk.bytes_available).sum();
-        let (limit, used) = match self.config().max_disk {
-            None => return (capacity, free),
-            Some(MaxDisk::Bytes(limit)) => (limit, log_bytes + self.config().journal_bytes),
-            Some(percent @ MaxDisk::Percent(_)) => (percent.bytes_on(capacity), capacity.saturating_sub(free)),
-        };
-        // Beyond the low-water mark, the broker would delete old records to make space for the new replica.
-        let limit = MaxDisk::low_water(limit).min(capacity);
-        (limit, free.min(limit.saturating_sub(used)))
+    /// Returns the space for new replicas as the enforcer of `--max-disk` sees it, or `None` during shutdown.
+    async fn replica_space(&self, is_fresh: bool) -> Option<ReplicaSpace> {
+        match self.request(0, Request::Disk(DiskRequest::ReplicaSpace { is_fresh })).await? {
+            Reply::Disk(DiskReply::ReplicaSpace(space)) => Some(space),
+            _ => None,
+        }
+    }
+
+    /// Task that cancels the reassignments to this broker when producers need the space of their replicas. No record is
+    /// deleted on account of such a replica, so it would otherwise keep the broker at `--max-disk`.
+    pub(super) async fn revert_blocking_copies(self) {
+        let yield_budget = YieldBudget::new(self.io());
+        let own = self.config().node_id;
+        while let Some(space) = self.replica_space(false).await {
+            let mut reassignments = Vec::new();
+            if space.must_revert_copies {
+                let image = self.image();
+                for topic in image.topics.values() {
+                    yield_budget.spend(topic.partitions.len()).await;
+                    let states = (0..).zip(&topic.partitions);
+                    let copies = states.filter(|(_, state)| state.adding.contains(&own) && can_revert(&image, state));
+                    let cancel = |(partition, _)| Reassignment { topic: topic.name.clone(), partition, replicas: None };
+                    reassignments.extend(copies.map(cancel).take(MAX_REVERTS - reassignments.len()));
+                }
+            }
+            if let Some(first) = reassignments.first() {
+                tracing::warn!(
+                    count = reassignments.len(),
+                    first = format!("{}-{}", first.topic, first.partition),
+                    "cancelling reassignments to this broker, because producers need their space below --max-disk; \
+                     free space or raise --max-disk before you start them again"
+                );
+                self.controller(ControllerRequest::Reassign { reassignments, may_change_factor: true }).await;
+            }
+            self.io().sleep(REVERT_CHECK_INTERVAL).await;
+        }
     }
 }

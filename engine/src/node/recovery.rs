@@ -74,6 +74,9 @@ impl Core {
                     if self.config().cluster.is_some() {
                         let (core, shard) = (self.clone(), shard.clone());
                         self.0.io.spawn(Class::Replication, async move { core.send_isr_changes(&shard).await });
+                        if self.0.io.core() == 0 && self.config().max_disk.is_some() {
+                            self.0.io.spawn(Class::Background, self.clone().revert_blocking_copies());
+                        }
                     }
                     self.0.io.spawn(Class::Background, self.clone().send_remote_changes(shard.remote.clone()));
                     let core = self.clone();

@@ -105,7 +105,13 @@ variants!(Goal { 1 => Drain { node }, 2 => Decommission { node }, 3 => Rebalance
 variants!(OperationState { 0 => Running, 1 => Done, 2 => Cancelled, 3 => Failed });
 fields!(Move { id, from, to, bytes });
 fields!(Work { moves, bytes });
-fields!(LoadReport { disk, max_replica_bytes, sizes });
+fields!(LoadReport {
+    disk,
+    max_replica_bytes,
+    sizes,
+    #[since(V6)]
+    counts_overhead
+});
 
 fields!(NewTopic { name, partitions, replication_factor, assignments, configs });
 fields!(TopicName { name, id });

@@ -213,7 +213,7 @@ impl Coordinators {
         health: &Rc<DiskHealth>,
         housekeeper: &Rc<Housekeeper>,
         fetcher: &Rc<Fetcher>,
-        trimmer: LogTrimmer,
+        trimmer: Rc<LogTrimmer>,
         replicas: &Upcall<dyn ReplicaEvents>,
         snapshot_after_bytes: u64,
     ) -> Coordinators {
@@ -222,7 +222,7 @@ impl Coordinators {
             health: health.clone(),
             housekeeper: housekeeper.clone(),
             fetcher: fetcher.clone(),
-            trimmer: Rc::new(trimmer),
+            trimmer,
             reserve: ExistingClientReserve::new(&context.memory_budget),
             replicas: replicas.clone(),
             slots: RefCell::default(),

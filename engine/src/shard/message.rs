@@ -100,6 +100,9 @@ pub enum Request {
     FetchSession(Box<SessionCall>),
     /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
+    /// Asks the leader to make the disk space of these logs free without losing a record, for a replica that is near
+    /// `--max-disk`.
+    ReclaimSpace(Vec<ReclaimPart>),
     /// Describes the tiered partitions that the shard leads.
     RemoteStatus,
     /// Predicts the effect of giving a partition this pointer.
@@ -132,6 +135,7 @@ impl Request {
             Request::PrepareReads(ReadPositions::Offsets(parts), _) => parts.iter().all(|(id, _)| is_own(*id)),
             Request::PrepareReads(ReadPositions::ShareGroup(_, ids), _) => ids.iter().all(|id| is_own(*id)),
             Request::Lag(parts) => parts.iter().all(|(id, _)| is_own(*id)),
+            Request::ReclaimSpace(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::CopyRange(range) => is_own(range.id),
             Request::LogState(request) => is_own(request.id),
@@ -210,6 +214,9 @@ pub enum Reply {
     FetchSession(SessionReply),
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
+    /// For each partition, the offset below which its replicas will be able to free their segments. `None` if this
+    /// broker is not the leader.
+    ReclaimSpace(Vec<Option<i64>>),
     /// One element per partition, and the reasons why reads, purges or backups keep failing on the shard.
     RemoteStatus(Vec<TierStatus>, Vec<String>),
     /// `None` if this broker is not the leader.
@@ -596,6 +603,28 @@ impl DeletedRecords {
     }
 }
 
+/// One replica's part of [`Request::ReclaimSpace`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReclaimPart {
+    /// The partition.
+    pub id: PartitionId,
+    /// The end offset of the segments that the replica wants to free.
+    pub end: i64,
+    /// The replica's log end offset.
+    pub log_end: i64,
+}
+
+/// The disk space that a broker has for new replicas.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ReplicaSpace {
+    /// The capacity and the free space in bytes, within `--max-disk`. `None` if a disk could not be measured.
+    pub disk: Option<(u64, u64)>,
+    /// The free space of the emptiest disk in bytes, if the broker has several.
+    pub max_replica_bytes: Option<u64>,
+    /// True if producers need the space that the replicas of unfinished reassignments take.
+    pub must_revert_copies: bool,
+}
+
 /// Messages with which shard 0 manages the disk usage of all shards. Data directories are identified by index.
 #[derive(Debug)]
 pub enum DiskRequest {
@@ -603,7 +632,17 @@ pub enum DiskRequest {
     ///
     /// Each shard is allotted a share of the free disk space. This request also takes back half of the unused share, so
     /// that it can go to shards that need it.
-    Usage,
+    Usage {
+        /// True if the shard must also find the space that is no reason to delete records. It then visits every log.
+        is_detailed: bool,
+    },
+    /// Asks shard 0 for the space that the broker has for new replicas.
+    ReplicaSpace {
+        /// True if the disks must be measured again first.
+        is_fresh: bool,
+    },
+    /// Asks the shard to evict uploaded segments from these data directories, until this many bytes are freed.
+    Evict(Vec<usize>, u64),
     /// Grants the receiving shard more disk space, with one entry per data directory. Free space is divided among the
     /// shards, and each may append only as many bytes as it has been granted.
     Grant(Vec<QuotaGrant>),
@@ -641,7 +680,9 @@ pub enum DiskReply {
     /// When the oldest deletable segment received its last record, in seconds since the Unix epoch. `None` if no
     /// segment is deletable.
     Oldest(Option<u32>),
-    /// The number of bytes released by deleting segments.
+    /// The space for new replicas.
+    ReplicaSpace(ReplicaSpace),
+    /// The number of bytes released by deleting or evicting segments.
     Deleted(u64),
     /// The request was handled and has no result, or the shard is shutting down.
     Done,
@@ -660,6 +701,14 @@ pub struct DirUsage {
     /// The disk space that the shard is asking for: the size in bytes of its largest waiting batch. Each shard is
     /// allotted a share of the free space, and a batch waits if it does not fit into that share.
     pub requested: u64,
+    /// The size of the largest batch for which the copy of a new replica has paused, or 0.
+    pub paused_copy_batch: u64,
+    /// The space of the replicas that a reassignment may still take away, or has taken away. 0 unless detailed.
+    pub copy_bytes: u64,
+    /// The space of other logs that will become free without the loss of a record. 0 unless detailed.
+    pub reclaimable_bytes: u64,
+    /// The size of the unfinished copy of a partition that is moving here from another data directory.
+    pub staged_bytes: u64,
 }
 
 impl DirUsage {
@@ -680,6 +729,12 @@ pub struct QuotaGrant {
     pub revokes: bool,
     /// The bytes that the broker may still write before it reaches a `--max-disk` size.
     pub below_max_disk: u64,
+    /// The bytes that all shards together may still add to new replicas in this directory. `None` without a limit.
+    pub copy_space: Option<u64>,
+    /// The shard's part of `copy_space` until the next grant.
+    pub copy_quota: u64,
+    /// Set while the directory is short of space: the bytes of active segments that the shard may leave unsealed.
+    pub reclaim_slack: Option<u64>,
     /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
     /// Total free space of the directory's disk in bytes, or `None` if it could not be measured.

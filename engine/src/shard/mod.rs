@@ -23,6 +23,7 @@ mod partition_map;
 mod produce;
 pub(crate) mod purgatory;
 pub(crate) mod rate_limits;
+mod reclaim;
 pub(crate) mod replicas;
 pub(crate) mod reply;
 mod role;
@@ -73,6 +74,7 @@ use produce::queue::{ProduceQueue, SlowPath};
 use produce::timeouts::CommitTimeouts;
 use purgatory::{PendingAwait, Purgatory};
 use rate_limits::NodeRateLimiters;
+use reclaim::SpaceReclaimer;
 use replicas::Cluster;
 use replicas::repairs::Repairs;
 use reply::ReplyTo;
@@ -136,6 +138,7 @@ pub(crate) struct Shard {
     marker_sender: Rc<MarkerSender>,
     shares: Rc<Shares>,
     disk_quota: Rc<DiskQuota>,
+    reclaimer: Rc<SpaceReclaimer>,
     pub(crate) adopter: Adopter,
     retention: Rc<RetentionEnforcer>,
     compactor: Rc<Compactor>,
@@ -273,12 +276,14 @@ impl Shard {
         let uploader = Rc::new(Uploader::new(&context, &store, &remote, &fetcher, &replicas));
         let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper, &remote));
         let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
+        let trimmer = Rc::new(coordinator::trimming::LogTrimmer::new(&context, &deleter, start.max_disk));
+        let reclaimer = Rc::new(SpaceReclaimer::new(&context, &store, &housekeeper, &uploader, &trimmer, &router));
         let coordinators = Rc::new(Coordinators::new(
             &context,
             &health,
             &housekeeper,
             &fetcher,
-            coordinator::trimming::LogTrimmer::new(&context, &deleter, start.max_disk),
+            trimmer,
             &replicas,
             start.snapshot_after_bytes,
         ));
@@ -329,6 +334,7 @@ impl Shard {
             marker_sender,
             shares,
             disk_quota,
+            reclaimer,
             adopter,
             retention,
             compactor,
@@ -360,6 +366,9 @@ impl Shard {
         io.spawn(Class::Maintenance, self.compactor.clone().run_cleaner());
         io.spawn(Class::Maintenance, self.scrubber.clone().run_scrubber());
         io.spawn(Class::Foreground, self.disk_quota.clone().run_disk_quota());
+        if self.disk_quota.has_limit() {
+            io.spawn(Class::Background, self.reclaimer.clone().run(self.disk_quota.clone()));
+        }
         io.spawn(Class::Background, self.moves.clone().run_mover());
         self.init_remote_tiers();
         if self.remote.client.has_store() {
@@ -563,6 +572,13 @@ impl Shard {
             Request::LogSizes => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.moves.log_sizes().await)) });
+            }
+            Request::ReclaimSpace(parts) => {
+                let reclaimer = self.reclaimer.clone();
+                io.spawn(
+                    Class::Background,
+                    async move { reply.send(Reply::ReclaimSpace(reclaimer.serve(parts).await)) },
+                );
             }
             Request::MoveLogs(args) => {
                 let shard = self.clone();

@@ -9,6 +9,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::message::{
     EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
@@ -20,6 +21,7 @@ use super::role::LeaderState;
 use super::sampling::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
+use crate::io::Instant;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
 use crate::log::partition::config::{CompactionConfig, LogConfig, Retention, TieringConfig};
@@ -33,6 +35,9 @@ use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::end_transaction_marker;
 use crate::record::validate::{Append, Origin, Rejected};
 use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
+
+/// How long a leader's reply to `Request::ReclaimSpace` is relied on.
+const RECLAIM_REPLY_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The local replica of a partition, owned by one core.
 pub(crate) struct Partition {
@@ -49,6 +54,8 @@ pub(crate) struct Partition {
     relaxed: bool,
     /// True if `cleanup.policy` includes `delete`.
     allows_delete: bool,
+    /// The leader's last reply to `Request::ReclaimSpace`, and its time. Boxed to keep other partitions small.
+    reclaimable_end: Option<Box<(i64, Instant)>>,
     /// True for an internal topic, in which a coordinator stores its state.
     is_internal: bool,
     /// True while this leader has yet to restore the markers of transactions that began in the remote tier. It accepts
@@ -200,6 +207,7 @@ impl Partition {
             rules: TopicRules::default(),
             relaxed: false,
             allows_delete: true,
+            reclaimable_end: None,
             is_internal: is_internal(&topic.name),
             has_lost_markers: false,
         };
@@ -357,6 +365,26 @@ impl Partition {
     /// exempt.
     pub(crate) fn allows_disk_limit_deletion(&self) -> bool {
         self.allows_delete && !self.is_internal
+    }
+
+    /// Notes that the leader will make the segments below `end` free.
+    pub(super) fn set_reclaimable_end(&mut self, end: i64, now: Instant) {
+        self.reclaimable_end = Some(Box::new((end, now)));
+    }
+
+    /// Returns the disk space that will become free without the loss of a record. Until the leader has recently said
+    /// otherwise, that is all of a tiered log, and the sealed segments of an internal topic.
+    pub(super) fn reclaimable_bytes(&self, now: Instant) -> u64 {
+        let log = self.log.borrow();
+        let reply = self.reclaimable_end.as_deref().filter(|(_, at)| now.since(*at) < RECLAIM_REPLY_LIFETIME);
+        let end = reply.map_or(i64::MAX, |(end, _)| *end);
+        match () {
+            () if self.is_internal => log.sealed_bytes_below(end),
+            () if !log.is_tiered() => 0,
+            () if !log.may_upload() => log.sealed_bytes_below(log.evictable_end()),
+            () if end == i64::MAX => log.disk_bytes(),
+            () => log.sealed_bytes_below(end),
+        }
     }
 
     /// Validates a DeleteRecords `offset` (−1 means the high watermark) and returns the new log start offset.

@@ -60,6 +60,8 @@ pub struct TierStatus {
     pub remote_bytes: u64,
     /// The size of the sealed segments that are due for upload.
     pub lag_bytes: u64,
+    /// Set while a replica needs an upload to stay within `--max-disk`. It says why the upload has not finished.
+    pub space_wait: Option<String>,
     /// True if the partition waits for `corelog remote adopt`.
     pub is_frozen: bool,
     /// The reason why uploads or deletions do not succeed, if they do not.

@@ -86,6 +86,7 @@ impl AdminClient {
                     replicas: it.replicas,
                     leader: it.leader,
                     bytes: sizes.get(&name).copied().unwrap_or(0),
+                    overhead: 0,
                     traffic: 0,
                     pinned: false,
                 });
@@ -152,5 +153,10 @@ fn disk(dirs: &[LogDir]) -> Option<Disk> {
         let online = dirs.iter().filter(|dir| dir.error.is_none());
         online.map(|dir| u64::try_from(bytes(dir)?).ok()).try_fold(0_u64, |sum, it| Some(sum.saturating_add(it?)))
     };
-    Some(Disk { capacity: sum(|dir| dir.total_bytes)?, free: sum(|dir| dir.usable_bytes)?, max_replica: None })
+    Some(Disk {
+        capacity: sum(|dir| dir.total_bytes)?,
+        free: sum(|dir| dir.usable_bytes)?,
+        max_replica: None,
+        counts_overhead: false,
+    })
 }

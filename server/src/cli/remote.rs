@@ -202,7 +202,9 @@ impl Survey<'_> {
             true => "No broker leads a partition with remote.storage.enable=true.".to_owned(),
             false => table(head, self.partitions.chunk_by(|a, b| a.tier.topic == b.tier.topic).map(row)),
         };
-        if self.problems.is_empty() { table } else { format!("{table}\n\n{}", self.problems.join("\n")) }
+        let describe = |it: &Partition| Some(format!("Partition {}: {}.", it.name(), it.tier.space_wait.as_ref()?));
+        let notes = Vec::from_iter(self.partitions.iter().filter_map(describe).chain(self.problems.iter().cloned()));
+        if notes.is_empty() { table } else { format!("{table}\n\n{}", notes.join("\n")) }
     }
 
     fn verify(mut self, topic: Option<&str>) -> Result<bool, String> {

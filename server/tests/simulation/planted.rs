@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine::planted::{Bug, max_detections, plant};
 
 use crate::replicated::tiered::scenarios as tiered;
-use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, resume_deposed_coordinator};
+use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, disk_limit, resume_deposed_coordinator};
 use crate::report::{WorkloadSpec, check_seed, panic_message};
 use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number};
 
@@ -185,6 +185,7 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
             "aborted records were delivered",
         ),
         (Bug::MaxDiskDeletesTiered, tiered::fill_disk_during_outage, "not uploaded"),
+        (Bug::PlanIgnoresDiskOverhead, disk_limit::decommission_without_space, "has deleted records"),
         (Bug::TiersCountedTwice, tiered::retain_bytes_of_both_tiers, "within retention.bytes"),
         (Bug::OutageIsOutOfRange, tiered::read_from_failing_then_slow_store, "returned OffsetOutOfRange"),
         (Bug::RemoteChecksumIgnored, tiered::corrupt_an_object, "served a corrupt"),

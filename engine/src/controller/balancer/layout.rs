@@ -206,10 +206,16 @@ impl<'a> Layout<'a> {
         broker.disk.map_or(u64::MAX, space)
     }
 
-    /// Returns the bytes that must be copied for `broker` to have a replica of `partition`.
+    /// Returns the space that a new replica of `partition` needs on `broker`.
+    pub(super) fn replica_space(&self, partition: usize, broker: usize) -> u64 {
+        let counts_overhead = self.brokers[broker].disk.is_some_and(|disk| disk.counts_overhead);
+        self.partitions[partition].bytes + if counts_overhead { self.cluster.partitions[partition].overhead } else { 0 }
+    }
+
+    /// Returns the space that must be taken for `broker` to have a replica of `partition`.
     fn bytes_to_copy(&self, partition: usize, broker: usize) -> u64 {
         let has_copy = self.cluster.partitions[partition].replicas.contains(&self.brokers[broker].id);
-        if has_copy { 0 } else { self.partitions[partition].bytes }
+        if has_copy { 0 } else { self.replica_space(partition, broker) }
     }
 
     /// Whether racks and disk space allow a rebalance to move the replica of `partition` on `from` to `to`.
@@ -218,7 +224,7 @@ impl<'a> Layout<'a> {
         !slot.replicas.contains(&to)
             && (self.brokers[from].rack == self.brokers[to].rack
                 || self.in_rack(partition, to) < self.in_rack(partition, from))
-            && slot.bytes <= self.space(to, RESERVE_PERCENT)
+            && self.replica_space(partition, to) <= self.space(to, RESERVE_PERCENT)
     }
 
     /// Moves a replica. The new replica takes the position of the old one.

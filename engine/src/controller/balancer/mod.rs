@@ -73,6 +73,8 @@ pub struct Disk {
     pub free: u64,
     /// The size of the largest replica that fits on one of the broker's disks, in bytes. `None` if it has one disk.
     pub max_replica: Option<u64>,
+    /// True if a new replica also needs space for its [`Partition::overhead`].
+    pub counts_overhead: bool,
 }
 
 /// A partition as the balancer sees it.
@@ -86,6 +88,8 @@ pub struct Partition {
     pub leader: Option<i32>,
     /// The size of one replica, in bytes.
     pub bytes: u64,
+    /// The most bytes that a replica needs beyond its size, for preallocation and compaction.
+    pub overhead: u64,
     /// The leader's traffic, in any unit. It decides which leaders move, but never causes a move.
     pub traffic: u64,
     /// True if a rebalance must leave the partition alone. The other goals change it regardless.

@@ -99,7 +99,7 @@ fn destination(layout: &Layout<'_>, partition: usize, needed: usize, max_in_rack
     let suitable = || candidates().filter(|broker| in_rack(broker) <= max_in_rack);
 
     let rank = |broker: &usize| {
-        let is_tight = slot.bytes > layout.space(*broker, RESERVE_PERCENT);
+        let is_tight = layout.replica_space(partition, *broker) > layout.space(*broker, RESERVE_PERCENT);
         let above_band = layout.bytes.loads[*broker] + slot.weight - layout.bytes.targets[*broker].high;
         let spread = layout.topic_gain(slot.topic, *broker, 1).signum();
         let measure = if slot.weight > 0 { &layout.bytes } else { &layout.replicas };
@@ -107,13 +107,20 @@ fn destination(layout: &Layout<'_>, partition: usize, needed: usize, max_in_rack
         (in_rack(broker), is_tight, overshoot, Reverse(spread), measure.surplus(*broker).round() as i64)
     };
     let space = |broker: &usize| layout.space(*broker, MIN_RESERVE_PERCENT);
-    suitable().filter(|broker| slot.bytes <= space(broker)).min_by_key(rank).ok_or_else(|| {
-        let id = |broker: usize| layout.brokers[broker].id;
-        match suitable().max_by_key(space) {
-            Some(it) => Refusal::NoSpace { partition, bytes: slot.bytes, broker: id(it), available: space(&it) },
-            None => Refusal::RackUnavailable { partition, broker: id(best_rack) },
-        }
-    })
+    suitable().filter(|broker| layout.replica_space(partition, *broker) <= space(broker)).min_by_key(rank).ok_or_else(
+        || {
+            let id = |broker: usize| layout.brokers[broker].id;
+            match suitable().max_by_key(space) {
+                Some(it) => Refusal::NoSpace {
+                    partition,
+                    bytes: layout.replica_space(partition, it),
+                    broker: id(it),
+                    available: space(&it),
+                },
+                None => Refusal::RackUnavailable { partition, broker: id(best_rack) },
+            }
+        },
+    )
 }
 
 /// Chooses the replica to remove: one that is down or leaving, else one in the most crowded rack. Among equals, the

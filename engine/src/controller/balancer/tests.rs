@@ -46,7 +46,15 @@ fn broker(id: i32, rack: Option<i32>) -> Broker {
 }
 
 fn partition(topic: u32, replicas: &[i32], bytes: u64) -> Partition {
-    Partition { topic, replicas: replicas.to_vec(), leader: Some(replicas[0]), bytes, traffic: 0, pinned: false }
+    Partition {
+        topic,
+        replicas: replicas.to_vec(),
+        leader: Some(replicas[0]),
+        bytes,
+        overhead: 0,
+        traffic: 0,
+        pinned: false,
+    }
 }
 
 /// Returns `brokers` brokers without racks, and one topic with the given replica lists and 100 MiB per partition.
@@ -210,11 +218,13 @@ fn impossible_goals_are_refused_with_their_cause() {
     assert_eq!(refusal(&cluster, set(0)), Refusal::NoReplicas);
     assert_eq!(refusal(&cluster, set(4)), Refusal::TooFewBrokers { partition: 0, needed: 4, available: 3 });
 
-    cluster.brokers[2].disk = Some(Disk { capacity: 1000 * MIB, free: 900 * MIB, max_replica: Some(90 * MIB) });
+    cluster.brokers[2].disk =
+        Some(Disk { capacity: 1000 * MIB, free: 900 * MIB, max_replica: Some(90 * MIB), counts_overhead: false });
     let on_no_disk = Refusal::NoSpace { partition: 0, bytes: 100 * MIB, broker: 2, available: 90 * MIB };
     assert_eq!(refusal(&cluster, Goal::Evacuate(0)), on_no_disk);
 
-    cluster.brokers[2].disk = Some(Disk { capacity: 1000 * MIB, free: 149 * MIB, max_replica: None });
+    cluster.brokers[2].disk =
+        Some(Disk { capacity: 1000 * MIB, free: 149 * MIB, max_replica: None, counts_overhead: false });
     let no_space = Refusal::NoSpace { partition: 0, bytes: 100 * MIB, broker: 2, available: 99 * MIB };
     assert_eq!(refusal(&cluster, Goal::Evacuate(0)), no_space);
     assert!(no_space.message(|index| format!("orders-{index}")).starts_with("Partition orders-0 (100 MiB) does not"));
@@ -318,7 +328,12 @@ fn random_cluster(rng: &mut Rng) -> Cluster {
         if has_faults {
             let states = [BrokerState::Drained, BrokerState::Leaving, BrokerState::Down];
             broker.state = states.get(rng.below(15) as usize).copied().unwrap_or(BrokerState::Eligible);
-            broker.disk = Some(Disk { capacity: 10_000 * MIB, free: rng.below(10_000 * MIB), max_replica: None });
+            broker.disk = Some(Disk {
+                capacity: 10_000 * MIB,
+                free: rng.below(10_000 * MIB),
+                max_replica: None,
+                counts_overhead: false,
+            });
         }
         cluster.brokers.push(broker);
     }

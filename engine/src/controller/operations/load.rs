@@ -22,6 +22,8 @@ pub struct LoadReport {
     pub max_replica_bytes: Option<u64>,
     /// The size of each replica in bytes, sorted by partition. Empty replicas are omitted.
     pub sizes: Vec<(PartitionId, u64)>,
+    /// True if the broker's `--max-disk` also counts the preallocation and the compaction output of a replica.
+    pub counts_overhead: bool,
 }
 
 impl LoadReport {
@@ -33,7 +35,7 @@ impl LoadReport {
             sizes.truncate(MAX_REPORTED_REPLICAS);
         }
         sizes.sort_unstable();
-        LoadReport { disk, max_replica_bytes: None, sizes }
+        LoadReport { disk, max_replica_bytes: None, sizes, counts_overhead: false }
     }
 }
 

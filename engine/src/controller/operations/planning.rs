@@ -10,6 +10,8 @@ use crate::controller::placement::internal_replication_factor;
 use crate::coordinator::CoordinatorKind;
 use crate::io::TIME_SLICE;
 use crate::log::PartitionId;
+use crate::log::partition::space::max_overhead_bytes;
+use crate::metadata::configs::effective::TopicConfig;
 use crate::metadata::operations::{Goal, Work};
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, is_internal};
@@ -97,8 +99,11 @@ impl View<'_> {
             _ => BTreeSet::new(),
         };
         let (mut partitions, mut ids, mut incoming) = (Vec::new(), Vec::new(), BTreeMap::<i32, u64>::new());
+        let counts_overhead = loads.0.values().any(|report| report.counts_overhead);
         for (number, topic) in (SELECTED_TOPICS + 1..).zip(image.topics.values()) {
             let number = if selected.contains(topic.name.as_str()) { SELECTED_TOPICS } else { number };
+            let config =
+                counts_overhead.then(|| TopicConfig::resolve(&topic.configs, &image.broker_values(self.settings)));
             for (partition, state) in (0..).zip(&topic.partitions) {
                 self.yield_budget.spend(1).await;
                 let id = PartitionId { topic_id: topic.id, partition };
@@ -112,6 +117,10 @@ impl View<'_> {
                     replicas: target_of(state),
                     leader: Some(state.leader).filter(|leader| *leader != NO_LEADER),
                     bytes,
+                    overhead: config.as_ref().map_or(0, |config| {
+                        let is_compacted = config.compact && !is_internal(&topic.name);
+                        max_overhead_bytes(bytes, config.segment_bytes.max(1) as u64, is_compacted)
+                    }),
                     traffic: 0,
                     pinned: state.is_being_reassigned()
                         || is_automatic && image.operations.is_pinned(topic.id, partition),
@@ -132,6 +141,7 @@ impl View<'_> {
                 capacity,
                 free: free.saturating_sub(promised),
                 max_replica,
+                counts_overhead: loads.0.get(&broker.id).is_some_and(|report| report.counts_overhead),
             };
             balancer::Broker { id: broker.id, rack: broker.rack.clone(), state, disk: loads.disk(broker.id).map(disk) }
         });

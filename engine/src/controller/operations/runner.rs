@@ -355,12 +355,15 @@ impl Run {
 /// Returns the moves in progress that cannot complete, and whether any move has completed.
 fn check_active(view: &View<'_>, unusable: &Unusable, reason: &mut Option<String>) -> (BTreeSet<PartitionId>, bool) {
     let (image, mut revert, mut has_completed) = (view.image, BTreeSet::new(), false);
+    // The space that the earlier moves still need on each node.
+    let mut promised = BTreeMap::<i32, u64>::new();
     for &(topic_id, partition) in image.operations.moves.keys() {
         let (id, state) =
             (PartitionId { topic_id, partition }, &image.topics[&topic_id].partitions[partition as usize]);
         let mut targets = state.adding.iter().copied().filter(|broker| !state.isr.contains(broker));
         let bytes = view.loads.partition_bytes(id, state);
-        let fits = |target| view.loads.fits(target, bytes.saturating_sub(view.loads.replica_bytes(target, id)));
+        let missing = |target| bytes.saturating_sub(view.loads.replica_bytes(target, id));
+        let fits = |target| view.loads.fits(target, promised.get(&target).copied().unwrap_or(0) + missing(target));
         if !state.is_being_reassigned() {
             has_completed = true;
         } else if let Some(target) = targets.clone().find(|it| unusable.is_abandoned(image, *it) || !fits(*it)) {
@@ -377,6 +380,9 @@ fn check_active(view: &View<'_>, unusable: &Unusable, reason: &mut Option<String
             && let Some(kept) = target_of(state).into_iter().find(|it| !state.isr.contains(it) && image.is_fenced(*it))
         {
             *reason = Some(format!("Partition {} keeps its replica on node {kept}, which is down.", view.name(id)));
+        }
+        for target in state.adding.iter().filter(|it| !state.isr.contains(it) && !revert.contains(&id)) {
+            *promised.entry(*target).or_default() += missing(*target);
         }
     }
     (revert, has_completed)

@@ -243,7 +243,7 @@ fn settle(context: &mut Context<'_>, id: PartitionId, it: &ActiveMove, done: &mu
 
 /// Returns true if the partition does not depend on the replicas that are being added: none of them can be elected, or
 /// all other replicas are in sync.
-pub(super) fn can_revert(image: &MetadataImage, state: &PartitionState) -> bool {
+pub(crate) fn can_revert(image: &MetadataImage, state: &PartitionState) -> bool {
     let mut old = state.replicas.iter().filter(|replica| !state.adding.contains(replica));
     old.all(|replica| state.isr.contains(replica) && !image.is_fenced(*replica))
         || state.electable().all(|replica| !state.adding.contains(&replica))

@@ -88,7 +88,7 @@ impl Log {
     }
 
     /// Returns the segments that are due for upload at `now_ms`, newest first. They are sealed, end by
-    /// [`Log::uploadable_end`], and the newest has passed the topic's copy lag (TS8).
+    /// [`Log::uploadable_end`], and the newest has passed the topic's copy lag or is expedited (TS8).
     pub(crate) fn uploadable_segments(&self, now_ms: i64) -> impl Iterator<Item = &Segment> {
         let copy_lag = self.config().tiering.filter(|tiering| !tiering.is_copy_disabled).map(|it| it.copy_lag);
         let (start, end) = (self.upload_start(), if copy_lag.is_some() { self.uploadable_end() } else { 0 });
@@ -99,7 +99,8 @@ impl Log {
             let Segment { size, max_timestamp, end_offset, received_s, .. } = **segment;
             let unit =
                 RetentionUnit { bytes: size, received_ms: i64::from(received_s) * 1000, max_timestamp, end_offset };
-            let has_passed = |lag: Retention| lag.allows_deleting(&unit, bytes, Some(now_ms));
+            let is_expedited = segment.base_offset < self.expedited_end;
+            let has_passed = |lag: Retention| is_expedited || lag.allows_deleting(&unit, bytes, Some(now_ms));
             !(segment.sealed && end_offset <= end && copy_lag.is_some_and(has_passed))
         })
     }

@@ -129,7 +129,7 @@ pub struct Log {
     /// The batches that are being written directly to the segment; `None` while appends go through the journal.
     pub(super) direct: Option<Box<BypassQueue>>,
     /// The size in bytes of the batches that have been appended but are not durable yet.
-    backlog: usize,
+    pub(super) backlog: usize,
     /// A moving average of `backlog` over the recent appends.
     average_backlog: usize,
     /// Total size in bytes of the extents written since the last checkpoint. An extent is a run of batches written
@@ -144,6 +144,8 @@ pub struct Log {
     pub(super) remote: Option<Box<RemoteRange>>,
     /// True if the next drain must end by sealing the active segment, so that it can be uploaded.
     pub(in crate::log) is_roll_requested: bool,
+    /// The records below this offset are uploaded regardless of the copy lag, because a replica is short of disk space.
+    pub(in crate::log) expedited_end: i64,
 }
 
 /// Names one of the lists in which each CPU core keeps its dirty logs, meaning those with pending background work.
@@ -248,6 +250,7 @@ impl Log {
             flushed_extent_bytes: 0,
             remote: None,
             is_roll_requested: false,
+            expedited_end: 0,
         }
     }
 
@@ -611,14 +614,14 @@ impl Log {
         self.retained_segments().map(|segment| segment.size).sum()
     }
 
-    fn retained_segments(&self) -> impl Iterator<Item = &Segment> {
+    pub(super) fn retained_segments(&self) -> impl Iterator<Item = &Segment> {
         let start = self.pending_start_offset();
         self.segments.iter().filter(move |segment| !self.deleted && segment.end_offset > start)
     }
 
     /// Returns an upper limit on the disk space of [`Log::stored_bytes`]: whole blocks, and the space that the active
     /// segment may preallocate, also for the batches that it has yet to receive from the journal.
-    fn allocated_bytes(&self) -> u64 {
+    pub(super) fn allocated_bytes(&self) -> u64 {
         let (mut total, mut active) = (0, if self.deleted { 0 } else { self.undrained_bytes() as u64 });
         for segment in self.retained_segments() {
             total += segment.size.next_multiple_of(BLOCK as u64);

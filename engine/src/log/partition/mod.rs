@@ -24,6 +24,7 @@ pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod replication;
 pub(crate) mod segments;
+pub(crate) mod space;
 pub(crate) mod tail;
 pub(crate) mod tail_cache;
 pub(crate) mod undrained;

@@ -2,7 +2,8 @@
 //!
 //! A deletion waits for `internal.topic.min.retention.ms`, so that readers of an internal topic see every record. After
 //! a leader change, the wait starts again. The wait is a courtesy and must not cost user records or availability, so it
-//! ends early if the obsolete segments exceed their share of the disk, or if the disk is full.
+//! ends early if the obsolete segments exceed their share of the disk, if the disk is full, or if a replica
+//! is near `--max-disk`.
 //!
 //! Invariant: only the leader that scheduled a deletion performs it.
 
@@ -71,6 +72,14 @@ impl LogTrimmer {
         }
     }
 
+    /// Deletes the partition's obsolete records without waiting. Returns the offset at which they end, or 0.
+    pub(in crate::shard) fn delete_now(self: &Rc<Self>, id: PartitionId) -> i64 {
+        let Some(epoch) = self.context.leads_in(id) else { return 0 };
+        let end = self.waiting.borrow().get(&(id, epoch)).and_then(|queue| queue.back()).map_or(0, |(_, end)| *end);
+        self.delete_due(id, epoch, Duration::ZERO, end);
+        end
+    }
+
     async fn run(self: Rc<Self>) {
         while !self.waiting.borrow().is_empty() {
             let seen = self.scheduled.generation();
@@ -79,7 +88,8 @@ impl LogTrimmer {
             let keys: Vec<_> = self.waiting.borrow().keys().copied().collect();
             let mut obsolete_bytes = 0;
             for (id, epoch) in keys {
-                let Some(&(_, latest)) = self.waiting.borrow()[&(id, epoch)].back() else { continue };
+                let latest = self.waiting.borrow().get(&(id, epoch)).and_then(|queue| queue.back().copied());
+                let Some((_, latest)) = latest else { continue };
                 let kept_from = self.limit_disk_use(id, latest, &mut obsolete_bytes).await;
                 self.delete_due(id, epoch, delay, kept_from);
             }

@@ -254,6 +254,7 @@ impl Moves {
                 }
             };
             self.copying.set(None);
+            self.store.data_dirs.set_staged_bytes(to, 0);
             if self.finish_move_attempt(id, number, moved.err().filter(|_| log.is_some()))
                 && let Err(error) = remove_copy(
                     &self.context.io,
@@ -389,6 +390,7 @@ impl Moves {
             if let Some(pending_move) = self.pending.borrow_mut().get_mut(&id) {
                 (pending_move.copied_bytes, pending_move.copied_end) = relocation.copied();
             }
+            self.store.data_dirs.set_staged_bytes(to, relocation.copied().0);
             // Check again, because producers and other cores' moves also fill the destination disk.
             let remaining = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
             self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, remaining, self.max_disk).await?;

@@ -4,8 +4,10 @@
 //! Invariant: there is no await between the replica's decision to accept an append and the write to the log.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::or;
 
 use super::links::LeaderLink;
 use super::log_reset::LogReset;
@@ -21,9 +23,15 @@ use crate::replication::Step;
 use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;
 use crate::shard::context::ShardContext;
+use crate::shard::message::{DiskRequest, Request};
 use crate::shard::partition::Partition;
+use crate::shard::storage::data_dirs::CopyAdmission;
 use crate::shard::storage::housekeeping::Housekeeper;
+use crate::shard::storage::max_disk::is_incoming;
 use crate::version::Version;
+
+/// The longest wait of a new replica for the next measurement of the disks. It delays the leader's other partitions.
+const COPY_GRANT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A follower's next action after trying to append the batches that its leader sent.
 enum NextStep {
@@ -32,6 +40,8 @@ enum NextStep {
     Again,
     /// Wait until the follower has disk space and memory for this many bytes, then retry the leader's append request.
     Wait(usize),
+    /// Wait until a new replica is granted more disk space, then retry the leader's append request.
+    AwaitGrant,
     Respond(AppendResponse),
 }
 
@@ -56,6 +66,15 @@ impl Shard {
                 NextStep::Done => return,
                 NextStep::Again => {}
                 NextStep::Respond(response) => return leader_link.response(id, response),
+                NextStep::AwaitGrant if self.context.io.now() >= deadline => {
+                    return leader_link.response(id, append.rejected(AppendError::NotReady));
+                }
+                NextStep::AwaitGrant => {
+                    let granted = self.disk_quota.quota_granted();
+                    let seen = granted.generation();
+                    drop(self.send_request(0, Request::Disk(DiskRequest::QuotaNeeded)));
+                    or(granted.notified_since(seen), self.context.io.sleep(COPY_GRANT_TIMEOUT)).await;
+                }
                 NextStep::Wait(_) if self.context.io.now() < leader_link.no_wait_until.get() => {
                     return leader_link.response(id, append.rejected(AppendError::NotReady));
                 }
@@ -171,6 +190,7 @@ impl Shard {
     ) -> NextStep {
         let (mut log, assignment) = (partition.log.borrow_mut(), partition.data_dir());
         assert_eq!(from, log.log_end_offset(), "{}: a follower must append at its log end offset", partition.name);
+        let is_limited_copy = assignment.limits_copies() && is_incoming(&self.context, log.id);
         let all = chunks
             .iter()
             .flat_map(|chunk| batches(chunk))
@@ -197,6 +217,14 @@ impl Shard {
                 // Still follow the leader's log start offset, which may be the only way to free space.
                 self.delete_before(&mut log, append.log_start);
                 return NextStep::Respond(append.rejected(AppendError::Storage));
+            }
+            match is_limited_copy.then(|| assignment.admit_copy(size as u64, log.unflushed_bytes())) {
+                None | Some(CopyAdmission::Allowed) => {}
+                Some(CopyAdmission::AfterNextGrant) => return NextStep::AwaitGrant,
+                Some(CopyAdmission::Paused) => {
+                    self.delete_before(&mut log, append.log_start);
+                    return NextStep::Respond(append.rejected(AppendError::Storage));
+                }
             }
             let has_space = is_full || assignment.has_quota(size) && self.store.tails.has_memory();
             if !(has_space && self.context.journal.has_capacity(size) && log.has_bypass_capacity()) {

@@ -1,8 +1,8 @@
 //! The wire format of inter-broker RPC requests and responses.
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
-//! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, and
-//! measure consumer lag.
+//! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
+//! follower's disk space, and measure consumer lag.
 
 use bytes::Bytes;
 
@@ -19,8 +19,8 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
 use crate::shard::message::{
-    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, RepairRange, Reply,
-    Request, SharePartitionIds,
+    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, ReclaimPart,
+    RepairRange, Reply, Request, SharePartitionIds,
 };
 
 /// The subset of shard requests that can be sent to another broker.
@@ -38,6 +38,7 @@ pub(super) enum RpcRequest {
     ShareState(PartitionId, ShareRequest),
     ShareInvalidate(SharePartitionIds),
     CopyRange(RepairRange),
+    ReclaimSpace(Vec<ReclaimPart>),
     LogState(LogStateRequest),
     ListOffsets(Vec<ListOffset>),
     AcquireFollowerRate(u64),
@@ -55,6 +56,7 @@ variants!(RpcRequest {
     #[since(V4)] 8 => AcquireFollowerRate(bytes),
     #[since(V5)] 9 => AcquireMoveRate(bytes),
     #[since(V5)] 10 => Lag(offsets),
+    #[since(V6)] 11 => ReclaimSpace(parts),
 });
 
 /// The response to an `RpcRequest`.
@@ -66,6 +68,7 @@ pub(super) enum RpcResponse {
     Rejected(ErrorCode),
     ShareInvalidate,
     CopyRange(Vec<Bytes>),
+    ReclaimSpace(Vec<Option<i64>>),
     LogState(Option<Bytes>),
     ListOffsets(Vec<ListedOffset>),
     AcquireFollowerRate,
@@ -82,6 +85,7 @@ variants!(RpcResponse {
     #[since(V4)] 8 => ListOffsets(offsets),
     #[since(V4)] 9 => AcquireFollowerRate,
     #[since(V5)] 10 => Lag(lags),
+    #[since(V6)] 11 => ReclaimSpace(ends),
 });
 
 impl RpcRequest {
@@ -109,6 +113,7 @@ impl RpcRequest {
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
             Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
+            Request::ReclaimSpace(parts) => RpcRequest::ReclaimSpace(parts),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -142,6 +147,7 @@ impl RpcRequest {
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
             RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
+            RpcRequest::ReclaimSpace(parts) => Request::ReclaimSpace(parts),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
@@ -162,6 +168,7 @@ impl RpcResponse {
             Reply::Lag(lags) => RpcResponse::Lag(lags),
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
+            Reply::ReclaimSpace(ends) => RpcResponse::ReclaimSpace(ends),
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -180,6 +187,7 @@ impl RpcResponse {
             RpcResponse::Lag(lags) => Reply::Lag(lags),
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
+            RpcResponse::ReclaimSpace(ends) => Reply::ReclaimSpace(ends),
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }
@@ -192,6 +200,7 @@ fields!(PartitionLag { start, stable_end, end, age_ms, is_estimate, retention_ra
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });
+fields!(ReclaimPart { id, end, log_end });
 fields!(RepairRange { id, base_offset, end_offset, bytes });
 fields!(SharePartitionIds { group, ids });
 fields!(ShareRequest { key, action });

@@ -42,6 +42,26 @@ struct DataDir {
     is_starved: Cell<bool>,
     /// True if the disk has no free space and none is about to be freed.
     is_full: Cell<bool>,
+    /// See [`QuotaGrant::copy_space`].
+    copy_space: Cell<Option<u64>>,
+    /// The rest of [`QuotaGrant::copy_quota`].
+    copy_quota: Cell<u64>,
+    /// See [`DirUsage::paused_copy_batch`].
+    paused_copy_batch: Cell<u64>,
+    /// See [`QuotaGrant::reclaim_slack`].
+    reclaim_slack: Cell<Option<u64>>,
+    /// See [`DirUsage::staged_bytes`].
+    staged_bytes: Cell<u64>,
+}
+
+/// Whether a new replica may copy its next batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyAdmission {
+    Allowed,
+    /// The usage must be measured again first.
+    AfterNextGrant,
+    /// The batch would bring the broker too close to deleting records.
+    Paused,
 }
 
 /// A shard's view of all data directories, in configuration order.
@@ -83,6 +103,31 @@ impl DirAssignment {
     /// shard's portion of the data directory's free space.
     pub(crate) fn has_quota(&self, size: usize) -> bool {
         self.dir.quota.get() >= size as u64
+    }
+
+    /// Returns true if `--max-disk` limits the copies of new replicas.
+    pub(crate) fn limits_copies(&self) -> bool {
+        self.dir.copy_space.get().is_some()
+    }
+
+    /// Takes the space for a batch of `size` bytes of a new replica, which has `unflushed` bytes that no measurement
+    /// includes yet. A batch counts twice, because its segment may preallocate as much again.
+    pub(crate) fn admit_copy(&self, size: u64, unflushed: u64) -> CopyAdmission {
+        let Some(space) = self.dir.copy_space.get() else { return CopyAdmission::Allowed };
+        if 2 * size > space {
+            self.dir.paused_copy_batch.update(|largest| largest.max(size));
+            return CopyAdmission::Paused;
+        }
+        if self.dir.copy_quota.get() == 0 || 2 * (size + unflushed) > space {
+            return CopyAdmission::AfterNextGrant;
+        }
+        self.dir.copy_quota.update(|quota| quota.saturating_sub(size));
+        CopyAdmission::Allowed
+    }
+
+    /// Returns [`QuotaGrant::reclaim_slack`] of the last grant.
+    pub(crate) fn reclaim_slack(&self) -> Option<u64> {
+        self.dir.reclaim_slack.get()
     }
 
     /// Requests disk space for a batch of `size` bytes, and returns true if this shard is starved of space in the
@@ -140,6 +185,11 @@ impl DataDirs {
             requested_bytes: Cell::default(),
             is_starved: Cell::default(),
             is_full: Cell::default(),
+            copy_space: Cell::default(),
+            copy_quota: Cell::default(),
+            paused_copy_batch: Cell::default(),
+            reclaim_slack: Cell::default(),
+            staged_bytes: Cell::default(),
         };
         DataDirs {
             all: paths.iter().map(|path| Rc::new(dir(path))).collect(),
@@ -247,7 +297,13 @@ impl DataDirs {
     pub(super) fn release_quota(&self) -> Vec<DirUsage> {
         let of_dir = |dir: &Rc<DataDir>| {
             dir.quota.update(|quota| quota / 2);
-            DirUsage { quota: dir.quota.get(), requested: dir.requested_bytes.take(), ..DirUsage::default() }
+            DirUsage {
+                quota: dir.quota.get(),
+                requested: dir.requested_bytes.take(),
+                paused_copy_batch: dir.paused_copy_batch.take(),
+                staged_bytes: dir.staged_bytes.get(),
+                ..DirUsage::default()
+            }
         };
         self.all.iter().map(of_dir).collect()
     }
@@ -260,7 +316,10 @@ impl DataDirs {
         assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut became_full = false;
         for (dir, grant) in self.all.iter().zip(grants) {
-            let QuotaGrant { extra_bytes: more, revokes, below_max_disk, is_full, free_bytes } = grant;
+            let QuotaGrant { extra_bytes: more, revokes, below_max_disk, is_full, free_bytes, .. } = grant;
+            dir.copy_space.set(grant.copy_space);
+            dir.copy_quota.set(grant.copy_quota);
+            dir.reclaim_slack.set(grant.reclaim_slack);
             self.below_max_disk.set(*below_max_disk);
             dir.quota.update(|quota| if *revokes { *more } else { quota + more });
             dir.is_starved.update(|is_starved| is_starved && *more == 0);
@@ -268,6 +327,16 @@ impl DataDirs {
             became_full |= !dir.is_full.replace(*is_full) && *is_full;
         }
         became_full
+    }
+
+    /// Returns true if a data directory is near `--max-disk`.
+    pub(crate) fn is_any_short(&self) -> bool {
+        self.all.iter().any(|dir| dir.reclaim_slack.get().is_some())
+    }
+
+    /// Sets the size of the unfinished copy that this shard is moving into the directory with index `number`.
+    pub(crate) fn set_staged_bytes(&self, number: usize, bytes: u64) {
+        self.all[number].staged_bytes.set(bytes);
     }
 
     /// Returns true if every data directory is full.

@@ -92,7 +92,12 @@ impl DirtyLogs {
     /// Returns the disk space of the segments of all logs in bytes, plus the space for one output of compaction. A shard
     /// compacts one log at a time.
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes.get() + self.compaction_bytes.borrow().values().copied().max().unwrap_or(0)
+        self.bytes.get() + self.compaction_bytes()
+    }
+
+    /// Returns the space for one output of compaction.
+    pub(super) fn compaction_bytes(&self) -> u64 {
+        self.compaction_bytes.borrow().values().copied().max().unwrap_or(0)
     }
 
     /// Returns the logs that may have changed since the last checkpoint.

@@ -11,6 +11,7 @@
 //! that writes faster than old segments are deleted therefore waits. If other files take space that has been granted,
 //! the next check revokes the quotas.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,13 +23,13 @@ use super::data_dirs::DirAssignment;
 use super::disk_errors::DiskHealth;
 use super::file_scan::FileScan;
 use super::housekeeping::Housekeeper;
-use super::max_disk::{LimitStates, MaxDiskEnforcer};
+use super::max_disk::{LimitStates, MaxDiskEnforcer, Verdict, is_temporary};
 use crate::io::local::Notify;
 use crate::io::{Class, DiskSpace, YieldBudget};
 use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
-use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant};
+use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
 use crate::shard::upcalls::{RequestRouter, Upcall};
 use crate::stats::DirSpace;
 
@@ -56,7 +57,7 @@ pub(crate) struct Disk {
     pub(crate) data_dirs: Vec<usize>,
     pub(super) space: DiskSpace,
     /// False if the free space could not be measured, in which case `space` is a placeholder.
-    is_known: bool,
+    pub(super) is_known: bool,
     /// Bytes of deleted segments whose space has not been freed yet.
     pub(super) pending_deletion: u64,
     /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
@@ -66,6 +67,14 @@ pub(crate) struct Disk {
     pub(super) granted: u64,
     /// True if a produced batch is waiting for space on this disk.
     pub(crate) has_waiters: bool,
+    /// See [`DirUsage::paused_copy_batch`].
+    pub(super) paused_copy_batch: u64,
+    /// The sum of [`DirUsage::copy_bytes`].
+    pub(super) copy_bytes: u64,
+    /// The sum of [`DirUsage::reclaimable_bytes`].
+    pub(super) reclaimable_bytes: u64,
+    /// The sum of [`DirUsage::staged_bytes`].
+    pub(super) staged_bytes: u64,
 }
 
 impl Disk {
@@ -77,7 +86,7 @@ impl Disk {
     /// Returns how many bytes producers can still write to this disk, ignoring `--max-disk`. This is the free space,
     /// minus pending writes, minus a safety margin kept for the broker's own use. The result is negative if part of
     /// that margin is already used.
-    fn available_to_producers(&self) -> i64 {
+    pub(super) fn available_to_producers(&self) -> i64 {
         self.space.bytes_available as i64 - self.pending_writes as i64 - self.reserved_bytes() as i64
     }
 
@@ -117,6 +126,10 @@ pub(crate) struct DiskQuota {
     quota_granted: Notify,
     /// Notified on shard 0, which divides the free disk space among the shards, when any shard needs more.
     quota_needed: Notify,
+    /// On shard 0, the number of checks that have begun.
+    checks: Cell<u64>,
+    /// On shard 0, the number of the last finished check and the space that it found.
+    replica_space: Cell<(u64, ReplicaSpace)>,
 }
 
 impl DiskQuota {
@@ -137,6 +150,8 @@ impl DiskQuota {
             router: router.clone(),
             quota_granted: Notify::default(),
             quota_needed: Notify::default(),
+            checks: Cell::default(),
+            replica_space: Cell::default(),
         }
     }
 
@@ -144,6 +159,11 @@ impl DiskQuota {
     /// 0, which divides the free space among all shards.
     pub(in crate::shard) fn quota_granted(&self) -> &Notify {
         &self.quota_granted
+    }
+
+    /// Returns true if the broker has a `--max-disk`.
+    pub(in crate::shard) fn has_limit(&self) -> bool {
+        self.max_disk_enforcer.has_limit()
     }
 
     /// Task that periodically measures the free disk space and divides it among all shards. Runs only on shard 0.
@@ -157,12 +177,15 @@ impl DiskQuota {
         }
         while !self.context.is_shutting_down() {
             let seen = self.quota_needed.generation();
-            let usages = self.collect_usage().await;
+            self.checks.update(|count| count + 1);
+            let was_detailed = states.needs_details;
+            let usages = self.collect_usage(was_detailed).await;
             let disks = self.measure_disks(&usages).await;
-            let (below_limit, are_full) =
-                self.max_disk_enforcer.enforce_disk_limits(&mut states, &usages, &disks, scan.latest()).await;
-            let is_starved = !self.distribute_quota(&disks, &usages, below_limit, &are_full).await;
-            let interval = if is_starved { STARVED_CHECK_INTERVAL } else { CHECK_INTERVAL };
+            let verdict = self.max_disk_enforcer.enforce_disk_limits(&mut states, &usages, &disks, scan.latest()).await;
+            self.replica_space.set((self.checks.get(), verdict.replica_space));
+            let is_starved = !self.distribute_quota(&disks, &usages, &verdict).await;
+            let is_pressing = is_starved || states.needs_details && !was_detailed;
+            let interval = if is_pressing { STARVED_CHECK_INTERVAL } else { CHECK_INTERVAL };
             or(self.context.io.sleep(interval), self.quota_needed.notified_since(seen)).await;
         }
     }
@@ -173,13 +196,8 @@ impl DiskQuota {
     /// Half of the free space is split evenly, and the other half is kept for later requests. A shard gets more than
     /// its even share if its waiting batch needs that. Nothing is granted on a full disk. If the earlier grants exceed
     /// the free space, they are revoked, and the next call begins again.
-    async fn distribute_quota(
-        &self,
-        disks: &[Disk],
-        usages: &[ShardUsage],
-        below_max_disk: u64,
-        are_full: &[bool],
-    ) -> bool {
+    async fn distribute_quota(&self, disks: &[Disk], usages: &[ShardUsage], verdict: &Verdict) -> bool {
+        let below_max_disk = verdict.below_max_disk;
         let mut grants = vec![vec![QuotaGrant::default(); self.store.data_dirs.len()]; self.context.shards];
         let granted: u64 = disks.iter().map(|disk| disk.granted).sum();
         let mut below_limit = below_max_disk.saturating_sub(granted);
@@ -195,13 +213,14 @@ impl DiskQuota {
             for (shard, number) in
                 (0..self.context.shards).flat_map(|shard| disk.data_dirs.iter().map(move |dir| (shard, *dir)))
             {
-                let (requested, is_full) = (usages[shard].data_dirs[number].shortfall(), are_full[number]);
+                let requested = usages[shard].data_dirs[number].shortfall();
+                let limits = verdict.data_dirs[number];
                 let available = free.min(below_limit);
                 let more = if requested <= available { even.max(requested).min(available) } else { 0 };
-                is_enough &= more >= requested || is_full;
+                is_enough &= more >= requested || limits.is_full;
                 (free, below_limit) = (free - more, below_limit - more);
                 let free_bytes = disk.is_known.then_some(disk.space.bytes_available);
-                grants[shard][number] = QuotaGrant { extra_bytes: more, revokes, below_max_disk, is_full, free_bytes };
+                grants[shard][number] = QuotaGrant { extra_bytes: more, revokes, below_max_disk, free_bytes, ..limits };
             }
         }
         for (shard, grants) in grants.into_iter().enumerate() {
@@ -210,10 +229,10 @@ impl DiskQuota {
         is_enough
     }
 
-    async fn collect_usage(&self) -> Vec<ShardUsage> {
+    async fn collect_usage(&self, is_detailed: bool) -> Vec<ShardUsage> {
         let mut usages = Vec::with_capacity(self.context.shards);
         for shard in 0..self.context.shards {
-            usages.push(match self.router.send_disk_request(shard, DiskRequest::Usage).await {
+            usages.push(match self.router.send_disk_request(shard, DiskRequest::Usage { is_detailed }).await {
                 DiskReply::Usage { record_bytes, journal_bytes, reserve_bytes, data_dirs } => {
                     ShardUsage { record_bytes, journal_bytes, reserve_bytes, data_dirs }
                 }
@@ -253,6 +272,10 @@ impl DiskQuota {
                 pending_writes: 0,
                 granted: 0,
                 has_waiters: false,
+                paused_copy_batch: 0,
+                copy_bytes: 0,
+                reclaimable_bytes: 0,
+                staged_bytes: 0,
             };
             let disk = disks.entry(space.id).or_insert(new);
             disk.data_dirs.push(number);
@@ -261,6 +284,10 @@ impl DiskQuota {
                 disk.pending_deletion += dir_usage.pending_deletion;
                 disk.pending_writes += dir_usage.pending_writes;
                 disk.granted += dir_usage.quota;
+                disk.paused_copy_batch = disk.paused_copy_batch.max(dir_usage.paused_copy_batch);
+                disk.copy_bytes += dir_usage.copy_bytes;
+                disk.reclaimable_bytes += dir_usage.reclaimable_bytes;
+                disk.staged_bytes += dir_usage.staged_bytes;
                 disk.has_waiters |= dir_usage.shortfall() > 0;
             }
         }
@@ -271,7 +298,18 @@ impl DiskQuota {
     /// asks for usage, grants space for appends, or has old segments deleted.
     pub(in crate::shard) async fn handle_disk_request(&self, request: DiskRequest) -> DiskReply {
         match request {
-            DiskRequest::Usage => self.disk_usage().await,
+            DiskRequest::Usage { is_detailed } => self.disk_usage(is_detailed).await,
+            DiskRequest::ReplicaSpace { is_fresh } => {
+                let min_check = if is_fresh { self.checks.get() + 1 } else { 0 };
+                if is_fresh {
+                    self.quota_needed.notify();
+                }
+                let measured = || Some(self.replica_space.get()).filter(|(check, _)| *check >= min_check);
+                DiskReply::ReplicaSpace(self.quota_granted.wait_until(measured).await.1)
+            }
+            DiskRequest::Evict(data_dirs, bytes) => {
+                DiskReply::Deleted(self.max_disk_enforcer.evict_segments_in(&data_dirs, bytes).await)
+            }
             DiskRequest::Grant(grants) => {
                 if self.store.data_dirs.add_quota(&grants) {
                     // Wake the batches waiting for quota so that they are rejected: the disk is full.
@@ -293,11 +331,11 @@ impl DiskQuota {
         }
     }
 
-    async fn disk_usage(&self) -> DiskReply {
+    async fn disk_usage(&self, is_detailed: bool) -> DiskReply {
         let (busy, deleting) = (self.store.dirty_logs.busy(), self.housekeeper.deleting());
         let (file_bytes, reserve) = (self.context.journal.file_bytes(), self.health.reserve());
         let (journal_bytes, reserve_bytes) = (file_bytes * JOURNAL_FILES as u64, reserve.normal_bytes(file_bytes));
-        let record_bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
+        let mut record_bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
         if let Some(number) = self.store.journal_disk.data_dir {
             data_dirs[number].pending_writes +=
@@ -315,7 +353,33 @@ impl DiskQuota {
             let Some(number) = self.data_dir_of(id) else { continue };
             data_dirs[number].pending_deletion += log.borrow().unremoved_bytes();
         }
+        if is_detailed {
+            record_bytes = self.classify_logs(&mut data_dirs).await + self.store.dirty_logs.compaction_bytes();
+        }
         DiskReply::Usage { record_bytes, journal_bytes, reserve_bytes, data_dirs }
+    }
+
+    /// Adds the space that is no reason to delete records to `data_dirs`. Returns the space of all logs, each measured
+    /// at the same moment as its part of that space.
+    async fn classify_logs(&self, data_dirs: &mut [DirUsage]) -> u64 {
+        let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let now = self.context.io.now();
+        let mut total = 0;
+        for id in ids {
+            yield_budget.spend(1).await;
+            let partitions = self.context.partitions.borrow();
+            let Some(partition) = partitions.get(&id) else { continue };
+            let bytes = partition.log.borrow().disk_bytes();
+            let usage = &mut data_dirs[partition.data_dir().number()];
+            total += bytes;
+            if is_temporary(&self.context, id) {
+                usage.copy_bytes += bytes;
+            } else {
+                usage.reclaimable_bytes += partition.reclaimable_bytes(now);
+            }
+        }
+        total
     }
 
     /// Returns the index of the partition's data directory.

@@ -11,10 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::or;
+
 use super::markers::lost_markers;
 use super::round::{Leadership, WrittenRound};
 use super::{RemoteTier, TierStatus};
 use crate::controller::remote::{PointerChange, RemoteChange};
+use crate::io::local::Notify;
 use crate::io::{Class, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::remote::backoff::Backoff;
@@ -108,6 +111,8 @@ pub(crate) struct Uploader {
     schedules: RefCell<BTreeMap<PartitionId, Schedule>>,
     /// The jobs of the partitions that are not stalled, and of those that are.
     queues: [JobQueue; 2],
+    /// Starts the next pass early.
+    expedited: Notify,
     started: Instant,
 }
 
@@ -128,6 +133,7 @@ impl Uploader {
             pool: MemoryPool::new(&context.memory_budget, BUFFER_SHARES),
             schedules: RefCell::default(),
             queues: Default::default(),
+            expedited: Notify::default(),
             started: context.io.now(),
         }
     }
@@ -175,8 +181,27 @@ impl Uploader {
                     io.spawn(Class::Maintenance, self.clone().work(index));
                 }
             }
-            io.sleep(interval.min(MAX_PASS_INTERVAL)).await;
+            or(io.sleep(interval.min(MAX_PASS_INTERVAL)), self.expedited.notified_since(self.expedited.generation()))
+                .await;
         }
+    }
+
+    /// Starts the partition's expedited uploads without waiting for the task interval. Returns true if its uploads fail.
+    pub(in crate::shard) fn expedite(&self, id: PartitionId) -> bool {
+        let Some(leadership) = self.leadership(id).filter(|it| it.uploadable_bytes() > 0) else { return false };
+        let mut schedules = self.schedules.borrow_mut();
+        let Some(schedule) = schedules.get_mut(&id) else { return !self.remote.client.has_store() };
+        if !schedule.is_busy && leadership.log.borrow().expedited_end().is_some() {
+            schedule.next_job = self.context.io.now();
+            self.expedited.notify();
+        }
+        let blocks_rounds = |step: &Step| match step {
+            Step::Markers | Step::Round => true,
+            Step::Deletion => !schedule.is_swept,
+            Step::Retention => false,
+        };
+        // Without the controller, no upload starts. That is no failure of the store.
+        schedule.failures.keys().any(blocks_rounds) && self.remote.has_lease(id)
     }
 
     /// Describes the tiered partitions that this shard leads.
@@ -195,6 +220,15 @@ impl Uploader {
                 local_bytes: log.segments().iter().map(|it| it.size).sum::<u64>() + log.undrained_bytes() as u64,
                 remote_bytes: pointer.bytes,
                 lag_bytes: leadership.uploadable_bytes(),
+                space_wait: log.expedited_end().map(|end| {
+                    let obstacle = match () {
+                        () if leadership.uploadable_bytes() > 0 => "their upload",
+                        () if log.sealed_end() < end => "their segment to be sealed",
+                        () if log.committed_end() < log.sealed_end() => "the other replicas",
+                        () => "an open transaction to end",
+                    };
+                    format!("a replica is near --max-disk, and the records below offset {end} wait for {obstacle}")
+                }),
                 is_frozen: pointer.is_frozen,
                 stall_reason: match pointer.is_frozen {
                     true => Some(FROZEN.to_owned()),

@@ -92,13 +92,23 @@ fn check_corelog_version(
             Some(max) => (max.level() < level).then(|| format!("node {id} supports levels up to {max}")),
             None => Some(format!("node {id} has not reported its version")),
         };
-    match nodes.into_iter().filter_map(too_old).collect::<Vec<_>>().join(", ") {
-        nodes if nodes.is_empty() => Ok(()),
-        nodes => invalid(format!(
-            "Not every node supports that level: {nodes}. Start those nodes with a newer release, or remove them from \
-             the cluster."
-        )),
+    let old: Vec<(i32, String)> = nodes.into_iter().filter_map(|id| Some((id, too_old(id)?))).collect();
+    if old.is_empty() {
+        return Ok(());
     }
+    let reasons = old.iter().map(|(_, reason)| reason.as_str()).collect::<Vec<_>>().join(", ");
+    // `corelog node decommission` may need the very level that such a node blocks.
+    let down = old.iter().map(|(id, _)| *id).filter(|id| *id != settings.node_id && image.is_fenced(*id));
+    let removals = down.map(|id| {
+        let vote = image.voters.contains_key(&id).then(|| format!("`corelog cluster remove-controller {id}`"));
+        let broker = image.brokers.contains_key(&id).then(|| format!("`corelog node unregister {id}`"));
+        let commands = vote.into_iter().chain(broker).collect::<Vec<_>>().join(" and ");
+        format!(" If node {id} is gone for good, run {commands}.")
+    });
+    invalid(format!(
+        "Not every node supports that level: {reasons}. Start those nodes with a newer release.{}",
+        String::from_iter(removals)
+    ))
 }
 
 /// Returns the record that sets the version of a new cluster to `max_version`, unless that version is implicit.

@@ -88,6 +88,16 @@ impl PartitionState {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
+    /// Returns the number of replicas, without those that a reassignment is adding.
+    pub fn replication_factor(&self) -> usize {
+        self.replicas.len().saturating_sub(self.adding.len())
+    }
+
+    /// Returns true if a replica is outside the ISR, other than one that a reassignment is adding.
+    pub fn is_under_replicated(&self) -> bool {
+        is_under_replicated(&self.replicas, &self.isr, &self.adding)
+    }
+
     /// Returns true if `broker` is a replica that has yet to join the ISR. A replica that a reassignment is adding or
     /// removing does not count, because the partition does not depend on it.
     pub fn is_catching_up(&self, broker: i32) -> bool {
@@ -103,10 +113,15 @@ impl PartitionState {
     /// writes until a new replica had caught up. A configured minimum is capped at the number of replicas; see
     /// [`PartitionState::keeps_min_isr`].
     pub fn effective_min_isr(&self, min_insync_replicas: Option<usize>) -> usize {
-        let old_replicas = self.replicas.len().saturating_sub(self.adding.len());
+        let old_replicas = self.replication_factor();
         let max = if self.keeps_min_isr { old_replicas } else { self.replicas.len() };
         min_insync_replicas.unwrap_or_else(|| default_min_isr(old_replicas)).min(max)
     }
+}
+
+/// [`PartitionState::is_under_replicated`] for a client, which has only the lists of broker ids.
+pub fn is_under_replicated(replicas: &[i32], isr: &[i32], adding: &[i32]) -> bool {
+    replicas.iter().any(|replica| !isr.contains(replica) && !adding.contains(replica))
 }
 
 /// The amount added to all epochs by `force-standalone`, the recovery command for a lost controller quorum. The lost

@@ -36,8 +36,7 @@ pub(super) struct ClusterTotals {
 
 impl ClusterTotals {
     fn add(&mut self, state: &PartitionState, min_isr: Option<usize>) {
-        let is_missing = |replica| !state.isr.contains(replica) && !state.adding.contains(replica);
-        self.under_replicated += usize::from(state.replicas.iter().any(is_missing));
+        self.under_replicated += usize::from(state.is_under_replicated());
         self.under_min_isr += usize::from(state.isr.len() < state.effective_min_isr(min_isr));
         self.leaderless += usize::from(state.leader == NO_LEADER);
     }

@@ -23,10 +23,11 @@ export function TopicState({ name, counts: { leaderless, under_min_isr, under_re
   return badge('ok', 'Healthy');
 }
 
-export function PartitionState({ topic, partition: { partition, leader, isr, replicas } }) {
+export function PartitionState({ topic, partition: { partition, leader, isr, replicas, adding_replicas } }) {
   const href = links.explain('partition', `${topic}-${partition}`);
   if (leader === null) return badge('danger', 'Leaderless', href);
-  return isr.length < replicas.length ? badge('warning', 'Under-replicated', href) : badge('ok', 'Healthy');
+  const isMissing = (id) => !isr.includes(id) && !adding_replicas.includes(id);
+  return replicas.some(isMissing) ? badge('warning', 'Under-replicated', href) : badge('ok', 'Healthy');
 }
 
 export function GroupState({ group: { name, state, lag, error } }) {

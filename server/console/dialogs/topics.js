@@ -9,7 +9,7 @@ import { path, request } from '../lib/api.js';
 import * as commands from '../lib/commands.js';
 import { configWithUnit, count } from '../lib/format.js';
 import { links, navigate } from '../lib/router.js';
-import { html } from '../lib/ui.js';
+import { html, useEffect, useState } from '../lib/ui.js';
 
 const MAX_PARTITIONS = 2 ** 31 - 1;
 const UNITS_HINT = 'Durations and sizes may have units, such as 7d and 10GiB.';
@@ -50,6 +50,11 @@ export function CreateTopicDialog() {
     <//>`;
 }
 
+const maxRecordsText = (max) => (max === null ? 'an unknown number of records' : `up to ${count(max, 'record')}`);
+
+const Deletion = ({ maxRecords }) => html`
+  <${Notice} tone="warning"><strong>This can delete records</strong>: ${maxRecordsText(maxRecords)}.<//>`;
+
 function TopicChange({ change }) {
   const addsPartitions = change.partitions !== change.old_partitions;
   const partitions = { name: 'partitions', old: String(change.old_partitions), new: String(change.partitions) };
@@ -64,7 +69,7 @@ function TopicChange({ change }) {
       textColumn('New', '32%', value('new', 'Default')),
     ]} />
     ${addsPartitions && html`<${Notice}>Most keys will belong to another partition. This cannot be undone.<//>`}
-    ${change.may_delete_records && html`<${Notice} tone="warning"><strong>This can delete records.</strong><//>`}`;
+    ${change.may_delete_records && html`<${Deletion} maxRecords=${change.max_deleted_records} />`}`;
 }
 
 export function AlterTopicDialog({ topic, configs }) {
@@ -97,6 +102,12 @@ export function AlterTopicDialog({ topic, configs }) {
 
 export function DeleteTopicDialog({ topic: { name, id, partitions } }) {
   const [{ confirmation }, field] = useForm({ confirmation: '' });
+  const [maxRecords, setMaxRecords] = useState(null);
+  useEffect(() => {
+    const counted = request('GET', path`/topics/${name}`, { query: { count_records: true } });
+    // The topic can be deleted even if its records cannot be counted.
+    counted.then((topic) => setMaxRecords(topic.max_records), () => {});
+  }, [name]);
   async function apply() {
     await request('DELETE', path`/topics/${name}`, { query: { id } });
     navigate('#/topics');
@@ -106,7 +117,7 @@ export function DeleteTopicDialog({ topic: { name, id, partitions } }) {
     <${ActionDialog} title="Delete the topic" action="Delete" isDangerous isReady=${confirmation === name}
       command=${commands.deleteTopic(name)} apply=${apply}>
       <p>
-        This deletes <strong><${Text} value=${name} /></strong> with all records in
+        This deletes <strong><${Text} value=${name} /></strong> with ${maxRecordsText(maxRecords)} in
         its ${count(partitions, 'partition')}. It cannot be undone.
       </p>
       <${Input} label="Type the name of the topic to confirm" ...${field('confirmation')} />

@@ -34,9 +34,10 @@ const Totals = ({ topic: { partitions, replicas, nodes, local_bytes, remote_byte
       detail=${skew ? `Largest: partition ${skew.largest_partition}` : 'Largest to mean size'} />
   <//>`;
 
-function Replicas({ partition: { leader, replicas, isr, offline_replicas } }) {
+function Replicas({ partition: { leader, replicas, isr, offline_replicas, adding_replicas } }) {
   return replicas.map((id) => {
-    const fault = offline_replicas.includes(id) ? 'offline' : !isr.includes(id) && 'out of sync';
+    const lag = adding_replicas.includes(id) ? 'being added' : 'out of sync';
+    const fault = offline_replicas.includes(id) ? 'offline' : !isr.includes(id) && lag;
     const label = `Node ${id}, ${fault || (id === leader ? 'leader' : 'in sync')}`;
     const className = classes('replica', id === leader && 'leader', fault && 'faulty');
     return html`<a class=${className} href=${links.node(id)} title=${label} aria-label=${label}>${id}</a>`;

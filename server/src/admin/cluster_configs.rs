@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::client::AdminClient;
 use super::configs::{ConfigChanges, ConfigEntry, ConfigResource, ConfigSource};
+use super::deletions;
 use super::error::{AdminError, AdminResult, ErrorKind, did_you_mean};
 use super::routing::{in_parallel, omitted};
 
@@ -125,33 +126,22 @@ impl AdminClient {
             }
             let is_secret = !broker_configs::is_safe_to_display(name) || values.iter().any(|it| it.entry.is_sensitive);
             let overrides = values.iter().filter(|it| node.is_none() && it.entry.source == ConfigSource::Broker);
+            let may_delete_records = deletions::topic_config_of(name).is_some_and(|topic_config| {
+                // The value of a node that is missing, or that omits the config, is unknown.
+                let unknown = (values.is_empty() || !current.warnings.is_empty()).then_some(None);
+                let mut old_values = values.iter().map(|it| it.entry.value.as_deref()).chain(unknown);
+                old_values.any(|old| deletions::may_delete_records(topic_config, old, value.as_deref()))
+            });
             updates.push(ConfigUpdate {
                 name: name.clone(),
                 is_deleted: value.is_none(),
                 value: value.clone().filter(|_| !is_secret),
                 old_values: values.iter().filter(|_| !is_secret).filter_map(|it| it.entry.value.clone()).collect(),
-                may_delete_records: values
-                    .iter()
-                    .any(|it| may_delete_records(name, it.entry.value.as_deref(), value.as_deref())),
+                may_delete_records,
                 overridden_on: overrides.flat_map(|it| it.nodes.iter().copied()).collect(),
             });
         }
         self.alter_configs(node.map_or(ConfigResource::Cluster, ConfigResource::Broker), changes, validate_only)?;
         Ok(updates)
-    }
-}
-
-/// Returns true unless a change of the config `name` is known to keep all records. A missing value is unknown, because
-/// it then comes from another config or source.
-fn may_delete_records(name: &str, old: Option<&str>, new: Option<&str>) -> bool {
-    // A negative limit is no limit.
-    let limit = |value: Option<&str>| Some(u64::try_from(value?.trim().parse::<i64>().ok()?).unwrap_or(u64::MAX));
-    match name {
-        "log.cleanup.policy" => new != old,
-        "unclean.leader.election.enable" => new != Some("false"),
-        "log.retention.ms" | "log.retention.bytes" | "log.retention.minutes" | "log.retention.hours" => {
-            limit(new).is_none_or(|new| new < limit(old).unwrap_or(u64::MAX))
-        }
-        _ => false,
     }
 }

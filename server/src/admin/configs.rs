@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminResult, check_resource};
-use super::routing::{Results, omitted};
+use super::routing::{Results, in_parallel, omitted};
 
 /// The resource type code of topics.
 const TOPIC: i8 = 2;
@@ -114,6 +114,14 @@ impl AdminClient {
             all.append(&mut self.describe_configs(Target::Any, TOPIC, topics, keys)?);
         }
         Ok(all)
+    }
+
+    /// Returns the configs of a topic as each live broker has them. They differ where a broker has its own default.
+    pub(super) fn topic_configs_on_all(&self, topic: &str) -> AdminResult<Vec<Configs>> {
+        let describe = |id: &i32| {
+            self.describe_configs(Target::Broker(*id), TOPIC, &[topic], None)?.remove(topic).ok_or_else(omitted)?
+        };
+        in_parallel(self.cluster()?.live_brokers(), describe).into_values().collect()
     }
 
     fn describe_configs(

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use engine::metadata::brokers::address;
+use engine::metadata::partitions::is_under_replicated;
 use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
 use engine::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
@@ -92,6 +93,15 @@ pub(crate) struct PartitionInfo {
     pub replicas: Vec<i32>,
     pub isr: Vec<i32>,
     pub offline_replicas: Vec<i32>,
+    /// The replicas that a reassignment is adding. They count neither as replicas of the topic nor as missing.
+    pub adding_replicas: Vec<i32>,
+}
+
+impl PartitionInfo {
+    /// Returns true if a replica is outside the ISR, other than one that is being added.
+    pub(crate) fn is_under_replicated(&self) -> bool {
+        is_under_replicated(&self.replicas, &self.isr, &self.adding_replicas)
+    }
 }
 
 impl TopicInfo {
@@ -117,6 +127,7 @@ impl TopicInfo {
             replicas: it.replica_nodes,
             isr: it.isr_nodes,
             offline_replicas: it.offline_replicas,
+            adding_replicas: Vec::new(),
         });
         let mut partitions = Vec::from_iter(partitions);
         partitions.sort_by_key(|it| it.partition);

@@ -12,6 +12,7 @@ pub(crate) mod cluster_configs;
 pub(crate) mod configs;
 pub(crate) mod connection;
 pub(crate) mod credentials;
+mod deletions;
 pub(crate) mod elections;
 mod error;
 pub(crate) mod explain;

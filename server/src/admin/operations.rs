@@ -6,12 +6,13 @@
 use engine::controller::operations::api::{
     BalanceReport, Goal, OperationList, OperationStatus, OperationsRequest, Plan, Started,
 };
+use engine::protocol::messages::unregister_broker::UnregisterBrokerRequest;
 use engine::protocol::{ApiKey, ErrorCode};
 use serde::de::DeserializeOwned;
 
 use super::client::{AdminClient, Target};
 use super::clock::Backoff;
-use super::error::{AdminError, AdminResult, ErrorKind};
+use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 
 impl AdminError {
     /// Returns true if the broker does not have the requested API, as with Apache Kafka or an older Corelog.
@@ -24,6 +25,13 @@ impl AdminClient {
     /// Returns the running operations and the last finished ones, newest first.
     pub(crate) fn operations(&self) -> AdminResult<OperationList> {
         self.operations_request(&OperationsRequest::List)
+    }
+
+    /// Removes the registration of a broker that is down. Unlike an operation, this needs no `corelog.version`.
+    pub(crate) fn unregister_broker(&self, broker_id: i32) -> AdminResult<()> {
+        self.change(Target::Any, &UnregisterBrokerRequest { broker_id }, 0..=0, |response| {
+            check_error(response.error_code, response.error_message.as_deref())
+        })
     }
 
     /// Returns the progress of one operation.

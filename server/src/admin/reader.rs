@@ -20,6 +20,8 @@ use super::routing::{Results, omitted};
 /// How long a broker holds a fetch when the previous one found no records.
 const IDLE_WAIT_MS: i32 = 250;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval at which a reader without an end looks for added partitions.
+const NEW_PARTITION_INTERVAL: Duration = Duration::from_secs(3);
 /// The limit for one decompressed batch.
 const MAX_BATCH_BYTES: usize = 256 << 20;
 /// The first limit for decompression. It doubles while a batch does not fit, so that memory is reserved as needed.
@@ -31,7 +33,7 @@ const MIN_PARTITION_BYTES: i32 = 128 << 10;
 
 #[derive(Debug)]
 pub(crate) struct ReadOptions {
-    /// The partitions to read. If empty, all that exist when the reader is created.
+    /// The partitions to read. If empty, all that exist now, and without `until` also those that are added later.
     pub partitions: Vec<i32>,
     pub from: Position,
     /// The position before which the reader finishes. `None` waits for new records forever.
@@ -64,6 +66,7 @@ pub(crate) struct RecordReader<'a> {
     readable_ends: BTreeMap<TopicPartition, i64>,
     /// The time of the first failure of each partition that has not been read successfully since.
     failing_since: BTreeMap<TopicPartition, Instant>,
+    next_partition_check: Instant,
     polls: usize,
     is_idle: bool,
 }
@@ -99,7 +102,15 @@ impl<'a> RecordReader<'a> {
         options: ReadOptions,
     ) -> AdminResult<RecordReader<'a>> {
         let mut logs = admin.log_ranges(&topic, &options.partitions)?;
-        let wanted_ends = options.until.map(|until| admin.resolve(&logs, until)).transpose()?;
+        // An offset below the log start is kept, so that the first poll reports the deleted offsets.
+        let keep_deleted = |position, offset: i64| match position {
+            Position::Offset(wanted) => offset.min(wanted),
+            _ => offset,
+        };
+        let mut wanted_ends = options.until.map(|until| admin.resolve(&logs, until)).transpose()?;
+        for (until, ends) in options.until.iter().zip(&mut wanted_ends) {
+            ends.values_mut().for_each(|end| *end = keep_deleted(*until, *end));
+        }
         if options.is_read_committed {
             let stable_ends = admin.every_offset(logs.keys().cloned(), OffsetSpec::LastStable)?;
             for (key, log) in &mut logs {
@@ -108,6 +119,7 @@ impl<'a> RecordReader<'a> {
         }
         let (mut remaining, mut withheld) = (Vec::new(), Vec::new());
         for (key, start) in admin.resolve(&logs, options.from)? {
+            let start = keep_deleted(options.from, start);
             let (readable_end, wanted_end) = (logs[&key].end, wanted_ends.as_ref().map(|ends| ends[&key]));
             if let Some(wanted_end) = wanted_end.filter(|end| *end > readable_end) {
                 withheld.push((key.clone(), readable_end..wanted_end));
@@ -137,6 +149,7 @@ impl<'a> RecordReader<'a> {
             withheld,
             readable_ends,
             failing_since,
+            next_partition_check: now(),
             polls: 0,
             is_idle: false,
         })
@@ -152,17 +165,17 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Makes a reader that follows all partitions begin with those that it does not know yet, at their first offset.
-    pub(crate) fn follow_new_partitions(&mut self) -> AdminResult<()> {
-        if !self.options.partitions.is_empty() || self.options.until.is_some() {
-            return Ok(());
+    fn follow_new_partitions(&mut self) {
+        if !self.options.partitions.is_empty() || self.options.until.is_some() || now() < self.next_partition_check {
+            return;
         }
-        let found = self.admin.find_topics(&[&self.topic.name])?.remove(&self.topic.name);
-        // The next poll reports a deleted topic or a missing permission.
+        self.next_partition_check = now() + NEW_PARTITION_INTERVAL;
+        // The fetch reports a deleted topic, a missing permission or a cluster that does not respond.
+        let found = self.admin.find_topics(&[&self.topic.name]).ok().and_then(|mut all| all.remove(&self.topic.name));
         if let Some(topic) = found.and_then(Result::ok).filter(|topic| topic.id == self.topic.id) {
             topic.topic_partitions().for_each(|key| _ = self.remaining.entry(key).or_insert(0..i64::MAX));
             self.topic = topic;
         }
-        Ok(())
     }
 
     /// Stops reading a partition.
@@ -198,6 +211,7 @@ impl<'a> RecordReader<'a> {
     /// that, but at least one batch per leader. A partition fails the poll once it has been unavailable for the
     /// client's timeout.
     pub(crate) fn poll(&mut self, max_bytes: usize) -> AdminResult<Polled> {
+        self.follow_new_partitions();
         let leaders: BTreeSet<_> = self.topic.partitions.iter().map(|it| it.leader).collect();
         let fetch_bytes = i32::try_from(max_bytes / 4 / leaders.len().max(1)).unwrap_or(i32::MAX).max(1);
         let fetched = self
@@ -224,6 +238,14 @@ impl<'a> RecordReader<'a> {
         }
         polled.records = decoder.records;
         self.recover(failures, &mut polled)?;
+        // A reader whose first offset was beyond the end of a partition has begun at that end.
+        if let Position::Offset(first) = self.options.from {
+            polled.records.retain(|record| record.offset >= Some(first));
+            polled.deleted.retain_mut(|(_, offsets)| {
+                offsets.start = offsets.start.max(first);
+                offsets.start < offsets.end
+            });
+        }
         self.remaining.retain(|_, range| !range.is_empty());
         Ok(polled)
     }

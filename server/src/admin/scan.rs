@@ -179,7 +179,7 @@ impl Pacer {
 
     /// Accounts for a poll. Returns false if the page's time is over.
     fn has_time_after(&mut self, polled: &Polled) -> bool {
-        self.warnings.extend(polled.deleted.first().map(|(key, range)| {
+        self.warnings.extend(polled.deleted.iter().map(|(key, range)| {
             format!("The offsets {} to {} of {key} were deleted before they were read.", range.start, range.end - 1)
         }));
         self.fetched_bytes += polled.fetched_bytes;

@@ -242,7 +242,8 @@ impl ClusterStatus {
                 moving.into_iter().for_each(|at| self.reassignments[at].leader = it.leader);
                 let adding = moving.map_or(&[][..], |at| &self.reassignments[at].adding);
                 // As in the brokers' metrics, a replica that is still being added is not missing.
-                let is_under_replicated = it.replicas.iter().any(|id| !it.isr.contains(id) && !adding.contains(id));
+                let is_under_replicated =
+                    engine::metadata::partitions::is_under_replicated(&it.replicas, &it.isr, adding);
                 self.under_replicated += usize::from(is_under_replicated);
                 self.leaderless += usize::from(it.leader.is_none());
                 if is_under_replicated || it.leader.is_none() {

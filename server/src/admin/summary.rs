@@ -8,10 +8,11 @@ use serde::de::DeserializeOwned;
 
 use super::client::{AdminClient, CoordinatorType, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};
+use super::metadata::TopicInfo;
 use super::routing::in_parallel;
 use crate::stats::summary::{
-    Event, LagOrder, LagPoint, LaggingGroup, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage, Totals,
-    TrafficPoint,
+    Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage,
+    Totals, TrafficPoint,
 };
 
 /// The responses of the brokers that have responded, and one sentence for each of the others.
@@ -77,6 +78,40 @@ impl AdminClient {
     /// Returns the bytes in the remote tier for each partition of `topic` that has any.
     pub(crate) fn remote_bytes(&self, topic: &str) -> AdminResult<BTreeMap<i32, u64>> {
         self.summary(Target::Any, &SummaryRequest::RemoteBytes(topic.to_owned()))
+    }
+
+    /// Returns one topic, with the replicas that are being added.
+    pub(crate) fn topic_with_moves(&self, name: &str) -> AdminResult<TopicInfo> {
+        let mut topic = self.topic(name)?;
+        self.mark_moves([&mut topic]);
+        Ok(topic)
+    }
+
+    /// Fills in the replicas that are being added, which Kafka's metadata does not tell from the others. If the cluster
+    /// does not say, they count as ordinary replicas.
+    pub(crate) fn mark_moves<'t>(&self, topics: impl IntoIterator<Item = &'t mut TopicInfo>) {
+        // A reassignment ends when its replicas are in sync.
+        let may_move = |topic: &&mut TopicInfo| topic.partitions.iter().any(|it| it.isr.len() < it.replicas.len());
+        let mut topics = Vec::from_iter(topics.into_iter().filter(may_move));
+        let mut adding = BTreeMap::<String, BTreeMap<i32, Vec<i32>>>::new();
+        for chunk in topics.chunks(MAX_ROWS) {
+            let request = SummaryRequest::AddingReplicas(chunk.iter().map(|topic| topic.name.clone()).collect());
+            let Ok(mut found) = self.summary(Target::Any, &request) else {
+                // Kafka's own API needs Describe on the cluster.
+                for it in self.reassignments().unwrap_or_default() {
+                    adding.entry(it.topic).or_default().insert(it.partition, it.adding);
+                }
+                break;
+            };
+            adding.append(&mut found);
+        }
+        for topic in &mut topics {
+            let mut moves = adding.remove(&topic.name).unwrap_or_default();
+            for it in &mut topic.partitions {
+                let added = moves.remove(&it.partition).unwrap_or_default();
+                it.adding_replicas = it.replicas.iter().copied().filter(|id| added.contains(id)).collect();
+            }
+        }
     }
 
     /// Returns the current load of a broker.

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::configs::{ConfigChanges, ConfigResource, ConfigSource, Configs};
+use super::deletions;
 use super::error::{AdminError, AdminResult, ErrorKind, check_resource, did_you_mean};
 use super::metadata::{PartitionInfo, TopicInfo, TopicPartition, as_text};
 use super::offsets::{OffsetSpec, Position};
@@ -25,7 +26,7 @@ pub(crate) struct TopicSummary {
     /// The local size of the leaders' replicas. `None` if that of any partition is unknown.
     pub size_bytes: Option<i64>,
     pub leaderless: usize,
-    /// The number of partitions with a replica outside the ISR.
+    /// The number of partitions with a replica outside the ISR, other than one that is being added.
     pub under_replicated: usize,
 }
 
@@ -73,6 +74,10 @@ pub(crate) struct TopicChange {
     pub partitions: i32,
     pub replicas: i16,
     pub configs: Vec<ConfigChange>,
+    /// True if the cluster may delete existing records sooner after the change.
+    pub may_delete_records: bool,
+    /// An upper limit on the existing records that the change can delete. Null if their number cannot be read.
+    pub max_deleted_records: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -89,28 +94,19 @@ impl TopicChange {
     pub(crate) fn is_empty(&self) -> bool {
         self.old_partitions == Some(self.partitions) && self.configs.is_empty()
     }
-
-    /// Returns true if the cluster may delete existing records sooner after the change.
-    pub(crate) fn may_delete_records(&self) -> bool {
-        self.old_partitions.is_some() && self.configs.iter().any(ConfigChange::may_delete_records)
-    }
 }
 
-impl ConfigChange {
-    fn may_delete_records(&self) -> bool {
-        // A negative limit is no limit. A value that is not understood, and the default that follows a removal, count
-        // as the lowest limit.
-        let limit = |value: &Option<String>| {
-            value.as_ref()?.trim().parse::<i64>().ok().map(|limit| u64::try_from(limit).unwrap_or(u64::MAX))
-        };
-        let is = |value: &Option<String>, text| value.as_ref().is_some_and(|it| it.trim().eq_ignore_ascii_case(text));
-        match self.name.as_str() {
-            "retention.ms" | "retention.bytes" => limit(&self.new) < limit(&self.old),
-            "cleanup.policy" => self.new != self.old,
-            "remote.storage.enable" => is(&self.old, "true") && !is(&self.new, "true"),
-            "unclean.leader.election.enable" => !is(&self.old, "true") && !is(&self.new, "false"),
-            _ => false,
-        }
+/// A change of a topic that has failed.
+#[derive(Debug)]
+pub(crate) struct FailedChange {
+    pub error: AdminError,
+    /// True if the configs were changed, and only the new partitions are missing.
+    pub is_partial: bool,
+}
+
+impl From<AdminError> for FailedChange {
+    fn from(error: AdminError) -> FailedChange {
+        FailedChange { error, is_partial: false }
     }
 }
 
@@ -122,16 +118,17 @@ pub(crate) struct Trim {
     pub start_offset: i64,
 }
 
-/// Returns the replication factor. A partition that is being reassigned lists more replicas, so the smallest count is
-/// taken.
+/// Returns the replication factor: the smallest of any partition, without the replicas that are being added. The topic
+/// must have passed through [`AdminClient::mark_moves`].
 pub(crate) fn replication_factor(topic: &TopicInfo) -> usize {
-    topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0)
+    topic.partitions.iter().map(|it| it.replicas.len() - it.adding_replicas.len()).min().unwrap_or(0)
 }
 
 impl AdminClient {
     /// Summarizes all topics that the client may describe, sorted by name.
     pub(crate) fn topic_summaries(&self) -> AdminResult<Vec<TopicSummary>> {
-        let topics = self.topics()?;
+        let mut topics = self.topics()?;
+        self.mark_moves(&mut topics);
         let sizes = self.leader_sizes(&topics, None);
         let summaries = topics.iter().map(|topic| TopicSummary {
             name: topic.name.clone(),
@@ -140,7 +137,7 @@ impl AdminClient {
             replicas: replication_factor(topic),
             size_bytes: topic.topic_partitions().map(|it| sizes.get(&it).copied()).sum(),
             leaderless: topic.partitions.iter().filter(|it| it.leader.is_none()).count(),
-            under_replicated: topic.partitions.iter().filter(|it| it.isr.len() < it.replicas.len()).count(),
+            under_replicated: topic.partitions.iter().filter(|it| it.is_under_replicated()).count(),
         });
         Ok(summaries.collect())
     }
@@ -161,7 +158,7 @@ impl AdminClient {
 
     /// Describes a topic as far as the client's permissions and the partitions' leaders allow.
     pub(crate) fn describe_topic(&self, name: &str) -> AdminResult<TopicDescription> {
-        let topic = self.topic(name)?;
+        let topic = self.topic_with_moves(name)?;
         let (partitions, mut problems) = self.describe_partitions(&topic)?;
         let configs = self.configs(ConfigResource::Topic(name));
         problems.extend(configs.as_ref().err().map(|error| error.message.clone()));
@@ -226,6 +223,8 @@ impl AdminClient {
             partitions: spec.partitions.unwrap_or(partitions),
             replicas: spec.replicas.unwrap_or(replicas),
             configs: configs.collect(),
+            may_delete_records: false,
+            max_deleted_records: Some(0),
         })
     }
 
@@ -237,7 +236,9 @@ impl AdminClient {
     /// that a spec does not list are removed. Nothing is changed, and one impossible change fails the whole plan.
     pub(crate) fn plan_topics(&self, specs: &[TopicSpec], prune: bool) -> AdminResult<Vec<TopicChange>> {
         let names: Vec<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
-        let (topics, configs) = (self.find_topics(&names)?, self.topic_configs(&names, None)?);
+        let mut topics = self.find_topics(&names)?;
+        self.mark_moves(topics.values_mut().flatten());
+        let configs = self.topic_configs(&names, None)?;
         let plan = |spec: &TopicSpec| match topics.get(&spec.name).ok_or_else(omitted)? {
             Ok(topic) => {
                 let configs = configs.get(&spec.name).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
@@ -251,7 +252,7 @@ impl AdminClient {
 
     /// Plans the change that brings an existing topic to `spec`.
     pub(crate) fn plan_topic(&self, spec: &TopicSpec) -> AdminResult<TopicChange> {
-        let topic = self.topic(&spec.name)?;
+        let topic = self.topic_with_moves(&spec.name)?;
         let configs =
             if spec.configs.is_empty() { Configs::new() } else { self.configs(ConfigResource::Topic(&spec.name))? };
         self.plan_change(&topic, &configs, spec, false)
@@ -296,30 +297,52 @@ impl AdminClient {
                 changes.push(ConfigChange { old: entry.and_then(|it| it.value.clone()), name, new });
             }
         }
+        let may_delete_records = self.may_delete_records(name, configs, &changes);
+        let max_deleted_records =
+            if may_delete_records { self.max_records(std::slice::from_ref(topic)).remove(0) } else { Some(0) };
         let change = TopicChange {
             name: name.clone(),
             old_partitions: Some(old_partitions),
             partitions,
             replicas,
             configs: changes,
+            may_delete_records,
+            max_deleted_records,
         };
-        self.send_change(&change, true)?;
+        self.send_change(&change, true).map_err(|failed| failed.error)?;
         Ok(change)
     }
 
+    /// Returns true if `changes` can delete records of a topic with `configs`, on any broker.
+    fn may_delete_records(&self, topic: &str, configs: &Configs, changes: &[ConfigChange]) -> bool {
+        let may_delete = |configs: &Configs| {
+            changes.iter().filter(|it| deletions::applies_to(&it.name, configs)).any(|it| {
+                let old = configs.get(&it.name).and_then(|entry| entry.value.as_deref());
+                deletions::may_delete_records(&it.name, old, it.new.as_deref())
+            })
+        };
+        // Another broker may have another default, which the new value replaces too.
+        let replaces_default = |it: &ConfigChange| {
+            configs.get(&it.name).is_some_and(|entry| entry.source != ConfigSource::Topic)
+                && deletions::may_delete_records(&it.name, None, it.new.as_deref())
+        };
+        may_delete(configs)
+            || changes.iter().any(replaces_default)
+                && self.topic_configs_on_all(topic).ok().is_none_or(|all| all.iter().any(may_delete))
+    }
+
     /// Makes a planned change. If it fails halfway, a new plan contains the rest.
-    pub(crate) fn change_topic(&self, change: &TopicChange) -> AdminResult<()> {
+    pub(crate) fn change_topic(&self, change: &TopicChange) -> Result<(), FailedChange> {
         self.send_change(change, false)
     }
 
-    fn send_change(&self, change: &TopicChange, validate_only: bool) -> AdminResult<()> {
+    fn send_change(&self, change: &TopicChange, validate_only: bool) -> Result<(), FailedChange> {
         let TopicChange { name, partitions, replicas, .. } = change;
         let configs: ConfigChanges = change.configs.iter().map(|it| (it.name.clone(), it.new.clone())).collect();
         let Some(old_partitions) = change.old_partitions else {
             let (partitions, replicas) = (Some(*partitions), Some(*replicas));
-            return self
-                .create_topic(&TopicSpec { name: name.clone(), partitions, replicas, configs }, validate_only)
-                .map(drop);
+            self.create_topic(&TopicSpec { name: name.clone(), partitions, replicas, configs }, validate_only)?;
+            return Ok(());
         };
         if !configs.is_empty() {
             self.alter_configs(ConfigResource::Topic(name), &configs, validate_only)?;
@@ -331,6 +354,11 @@ impl AdminClient {
             self.change(Target::Any, &request, 0..=3, |response| {
                 let result = response.results.first().ok_or_else(omitted)?;
                 check_resource(ApiKey::CreatePartitions, name, result.error_code, result.error_message.as_deref())
+            })
+            .map_err(|error| {
+                let is_partial = !validate_only && !configs.is_empty();
+                let note = "The configs were changed, but the partitions were not added";
+                FailedChange { error: if is_partial { error.and(note) } else { error }, is_partial }
             })?;
             if !validate_only {
                 self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));

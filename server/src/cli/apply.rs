@@ -9,9 +9,9 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::args::{ClientArgs, ConfirmArgs, read_input};
-use super::outcome::{Outcome, SUCCESS};
-use super::output::{DRY_RUN, count};
-use super::topic::render_change;
+use super::outcome::{Failure, Outcome, SUCCESS};
+use super::output::{DRY_RUN, count, list};
+use super::topic::{deletion_warning, render_change};
 use crate::admin::configs::ConfigChanges;
 use crate::admin::topics::TopicSpec;
 use crate::admin::values;
@@ -55,10 +55,18 @@ pub(super) fn run(ApplyArgs { file, prune_configs, confirm, client }: ApplyArgs)
     changes.retain(|change| !change.is_empty());
     changes.iter().for_each(|change| client.say(&render_change(change)));
     let topics = count(changes.len(), "topic");
-    if !changes.is_empty() && confirm.confirm(&format!("Apply the changes to {topics}?"))? {
+    let mut question = format!("Apply the changes to {topics}?");
+    if changes.iter().any(|change| change.may_delete_records) {
+        let total = changes.iter().map(|change| change.max_deleted_records).sum();
+        question = format!("{question} {}", deletion_warning(total));
+    }
+    if !changes.is_empty() && confirm.confirm(&question)? {
         for (done, change) in changes.iter().enumerate() {
-            let remedy = format!("Applied the changes to {done} of {topics}; run the command again for the rest");
-            admin.change_topic(change).map_err(|error| error.about(&change.name).and(remedy))?;
+            admin.change_topic(change).map_err(|failed| {
+                let rest = list(changes[done..].iter().map(|change| &change.name));
+                let remedy = format!("Applied the changes to {done} of {topics}; run the command again for {rest}");
+                Failure::unfinished(done > 0 || failed.is_partial, failed.error.about(&change.name).and(remedy))
+            })?;
         }
     }
     client.print(&json!({ "changes": changes, "dry_run": confirm.dry_run }), |_| match () {

@@ -6,6 +6,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
+use super::topic::deletion_warning;
 use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
 use crate::admin::configs::{ConfigChanges, ConfigSource};
 use crate::admin::values;
@@ -113,7 +114,13 @@ fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, conf
         format!("{}{old} to {new}", it.name)
     });
     let destructive = destructive.collect::<Vec<_>>().join(", and ");
-    let question = format!("Change {destructive} for {scope}? This can delete records of every topic.");
+    let names = Vec::from_iter(updates.iter().filter(|it| it.may_delete_records).map(|it| it.name.as_str()));
+    let max_records = if names.is_empty() { Some(0) } else { admin.max_inheriting_records(&names) };
+    let warning = format!("{} Only the topics that you may describe are counted.", deletion_warning(max_records));
+    if !names.is_empty() && (confirm.yes || dry_run) {
+        client.say(&warning);
+    }
+    let question = format!("Change {destructive} for {scope}? {warning}");
     if (ConfirmArgs { yes: confirm.yes || destructive.is_empty(), ..confirm }).confirm(&question)? {
         admin.alter_cluster_configs(node, changes, false)?;
     }
@@ -130,7 +137,7 @@ fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, conf
         });
         format!("{verb} {name}{value} for {scope}.{}", String::from_iter(overrides))
     };
-    let result = json!({ "node": node, "dry_run": dry_run, "changes": updates });
+    let result = json!({ "node": node, "dry_run": dry_run, "changes": updates, "max_deleted_records": max_records });
     client.print(&result, |_| updates.iter().map(line).collect::<Vec<_>>().join("\n"));
     SUCCESS
 }

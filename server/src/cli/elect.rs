@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs};
-use super::outcome::{Outcome, SUCCESS};
+use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{self, count};
 use crate::admin::TopicPartition;
 use crate::admin::elections::ElectionType;
@@ -40,7 +40,10 @@ pub(super) fn run(ElectArgs { partitions, topic, unclean, confirm, client }: Ele
         let names = output::list(partitions.iter().take(MAX_NAMED_PARTITIONS));
         format!("{leader} for {} ({names}{more})", count(partitions.len(), "partition"))
     };
-    let question = format!("Elect {}? Acknowledged records can be lost permanently.", effect(&planned));
+    let question = format!(
+        "Elect {}? Acknowledged records can be lost permanently. Only the offline replicas know how many.",
+        effect(&planned)
+    );
     let confirm = ConfirmArgs { yes: confirm.yes || !unclean, ..confirm };
     let (mut elected, mut failed) = (planned.clone(), Vec::new());
     if !planned.is_empty() && confirm.confirm(&question)? {
@@ -59,7 +62,11 @@ pub(super) fn run(ElectArgs { partitions, topic, unclean, confirm, client }: Ele
         None => SUCCESS,
         Some(first) => {
             let partitions = count(failed.len(), "partition");
-            Err(format!("The election failed for {partitions}. {first} Run `corelog explain` for the cause").into())
+            let done = std::collections::BTreeSet::from_iter(&elected);
+            let rest = output::list(planned.iter().filter(|id| !done.contains(id)));
+            let message =
+                format!("The election failed for {partitions} ({rest}). {first} Run `corelog explain` for the cause");
+            Err(Failure::unfinished(!elected.is_empty(), message))
         }
     }
 }

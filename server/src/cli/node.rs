@@ -58,6 +58,18 @@ pub enum NodeCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+    /// Forget a node that is permanently down, so that it no longer blocks an upgrade
+    ///
+    /// Its replicas stay assigned to it until you decommission it, and its quorum vote until you remove that. The
+    /// cluster refuses if the node has the only complete copy of a partition. A node that starts again registers again
+    Unregister {
+        /// The node's id
+        #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+        id: i32,
+        /// How to confirm the change.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
 }
 
 pub(super) fn run(Family { command, client }: Family<NodeCommand>) -> Outcome {
@@ -70,7 +82,25 @@ pub(super) fn run(Family { command, client }: Family<NodeCommand>) -> Outcome {
         NodeCommand::Decommission { id, moves, confirm } => {
             operations::run(&client, &Goal::Decommission { node: id }, moves, confirm)
         }
+        NodeCommand::Unregister { id, confirm } => unregister(&client, id, confirm),
     }
+}
+
+fn unregister(client: &ClientArgs, id: i32, confirm: ConfirmArgs) -> Outcome {
+    let admin = client.connect()?;
+    if admin.cluster()?.brokers.iter().all(|broker| broker.id != id) {
+        return Err(format!("Node {id} is not registered; run `corelog cluster status`").into());
+    }
+    if confirm.confirm(&format!("Unregister node {id}? Its replicas can then no longer be elected."))? {
+        admin.unregister_broker(id)?;
+    }
+    client.print(&json!({ "node": id, "dry_run": confirm.dry_run }), |_| match confirm.dry_run {
+        true => format!("Node {id} would be unregistered.\n{DRY_RUN}"),
+        false => {
+            format!("Unregistered node {id}. If it has replicas, move them with `corelog node decommission {id}`.")
+        }
+    });
+    SUCCESS
 }
 
 fn undrain(client: &ClientArgs, id: i32, dry_run: bool) -> Outcome {

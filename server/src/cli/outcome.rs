@@ -8,7 +8,7 @@ use crate::admin::AdminError;
 const FAILED: u8 = 1;
 /// The exit status for wrong arguments, which clap also uses.
 const USAGE: u8 = 2;
-/// The exit status for a cluster that responds but is not healthy.
+/// The exit status for a cluster that responds but is not healthy, and for a command that did part of its work.
 const UNHEALTHY: u8 = 3;
 
 /// The result of a command.
@@ -32,6 +32,12 @@ impl Failure {
     /// Creates a failure with the exit status 2.
     pub(super) fn usage(message: impl Into<String>) -> Failure {
         Failure { message: message.into(), status: USAGE }
+    }
+
+    /// Creates the failure of a command with several steps. Its exit status is 3 if the command `has_done_some`, and
+    /// otherwise 1. `message` must name the steps that are left.
+    pub(super) fn unfinished(has_done_some: bool, message: impl Into<String>) -> Failure {
+        Failure { message: message.into(), status: if has_done_some { UNHEALTHY } else { FAILED } }
     }
 
     /// Prints the message on stderr, and returns the exit status.

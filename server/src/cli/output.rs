@@ -95,6 +95,11 @@ pub(super) fn table<'a, R: IntoIterator<Item = String>>(
     table.trim_fmt()
 }
 
+/// Describes an upper limit on a number of records, which may be unknown.
+pub(super) fn max_records(records: Option<u64>) -> String {
+    records.map_or("an unknown number of records".to_owned(), |records| format!("up to {}", count(records, "record")))
+}
+
 /// Returns the value, or `-` if it is unknown.
 pub(super) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())

@@ -131,9 +131,9 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
         if !args.dry_run {
             writer.write(&records).map_err(|error| {
                 let (first, acknowledged) = (lines - records.len() as u64 + 1, count(writer.acknowledged(), "record"));
-                error.and(format!(
-                    "The cluster acknowledged {acknowledged}; lines {first} to {lines} may be written in part"
-                ))
+                let note =
+                    format!("The cluster acknowledged {acknowledged}; lines {first} to {lines} may be written in part");
+                Failure::unfinished(writer.acknowledged() > 0, error.and(note))
             })?;
         }
         match has_more {
@@ -141,7 +141,8 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
             Ok(false) => break,
             Err(reason) => {
                 let written = count(writer.acknowledged(), "record");
-                return Err(format!("Line {} is invalid: {reason}. Wrote {written} before it", lines + 1).into());
+                let message = format!("Line {} is invalid: {reason}. Wrote {written} before it", lines + 1);
+                return Err(Failure::unfinished(writer.acknowledged() > 0, message));
             }
         }
     }

@@ -199,8 +199,13 @@ pub(super) fn render_change(change: &TopicChange) -> String {
             Some(_) => format!("    {name}: {} -> {new}", config_value(name, old.as_deref())),
         }
     }));
-    lines.extend(change.may_delete_records().then(|| "    This can delete records.".to_owned()));
+    lines.extend(change.may_delete_records.then(|| format!("    {}", deletion_warning(change.max_deleted_records))));
     lines.join("\n")
+}
+
+/// Returns the sentence for a change that can delete up to `max_records` existing records.
+pub(super) fn deletion_warning(max_records: Option<u64>) -> String {
+    format!("This can delete records: {}.", output::max_records(max_records))
 }
 
 fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
@@ -244,9 +249,10 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
     let change = Some(admin.plan_topic(&spec)?).filter(|change| !change.is_empty());
     if let Some(change) = &change {
         client.say(&render_change(change));
-        let confirm = ConfirmArgs { yes: confirm.yes || !change.may_delete_records(), ..confirm };
-        if confirm.confirm(&format!("Change topic {topic}?"))? {
-            admin.change_topic(change)?;
+        let confirm = ConfirmArgs { yes: confirm.yes || !change.may_delete_records, ..confirm };
+        let records = output::max_records(change.max_deleted_records);
+        if confirm.confirm(&format!("Change topic {topic}, which can delete {records}?"))? {
+            admin.change_topic(change).map_err(|failed| Failure::unfinished(failed.is_partial, failed.error))?;
         }
     }
     client.print(&json!({ "changes": change.as_slice(), "dry_run": confirm.dry_run }), |_| match change {
@@ -269,16 +275,26 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
         )
         .into());
     }
+    let records = admin.max_records(&topics);
+    let total = records.iter().copied().sum::<Option<u64>>();
     let described =
         topics.iter().map(|topic| format!("{} ({})", topic.name, count(topic.partitions.len(), "partition")));
-    let described = described.collect::<Vec<_>>().join(", ");
-    if confirm.confirm(&format!("Delete {described} and all records?"))? {
-        for topic in &topics {
-            admin.delete_topic(&topic.name, topic.id)?;
-            client.say(&format!("Deleted topic {}.", topic.name));
+    let described = format!("{} with {}", described.collect::<Vec<_>>().join(", "), output::max_records(total));
+    if confirm.confirm(&format!("Delete {described}?"))? {
+        let mut failures = Vec::new();
+        for (topic, records) in topics.iter().zip(records) {
+            match admin.delete_topic(&topic.name, topic.id) {
+                Ok(()) => client.say(&format!("Deleted topic {} with {}.", topic.name, output::max_records(records))),
+                Err(error) => failures.push((&topic.name, error)),
+            }
+        }
+        if let Some((_, first)) = failures.first() {
+            let rest = format!("Not deleted: {}", list(failures.iter().map(|(name, _)| name)));
+            return Err(Failure::unfinished(failures.len() < topics.len(), first.clone().and(rest)));
         }
     }
-    client.print(&json!({ "topics": names, "dry_run": confirm.dry_run }), |_| match confirm.dry_run {
+    let result = json!({ "topics": names, "max_deleted_records": total, "dry_run": confirm.dry_run });
+    client.print(&result, |_| match confirm.dry_run {
         true => format!("This would delete {described}.\n{DRY_RUN}"),
         false => String::new(),
     });
@@ -297,10 +313,12 @@ fn trim(client: &ClientArgs, TrimArgs { topic, to, partitions, confirm }: &TrimA
         client.say(&table(["PARTITION", "OLD START", "NEW START", "DELETED"], rows));
         if confirm.confirm(&format!("Delete {total} of topic {topic}?"))? {
             let results = admin.trim(topic, &trims)?;
-            let failures: Vec<_> = results.into_iter().filter_map(|(key, it)| Some(it.err()?.about(key))).collect();
-            if let Some(first) = failures.first() {
+            let failures: Vec<_> = results.into_iter().filter_map(|(key, it)| Some((key, it.err()?))).collect();
+            if let Some((key, first)) = failures.first() {
                 let done = trims.len() - failures.len();
-                return Err(first.clone().and(format!("Trimmed {done} of {}", count(trims.len(), "partition"))).into());
+                let rest = list(failures.iter().map(|(key, _)| key.partition));
+                let note = format!("Trimmed {done} of {}. Not trimmed: {rest}", count(trims.len(), "partition"));
+                return Err(Failure::unfinished(done > 0, first.clone().about(key).and(note)));
             }
         }
     }

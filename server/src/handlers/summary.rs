@@ -70,7 +70,7 @@ impl Summarizer<'_> {
         use SummaryRequest as R;
         let (broker, io, shared) = (self.broker, self.broker.io(), &self.broker.config.shared);
         match &request {
-            R::Totals | R::Topics(_) | R::LaggingGroups { .. } => {}
+            R::Totals | R::Topics(_) | R::AddingReplicas(_) | R::LaggingGroups { .. } => {}
             R::LagHistory(group) => self.authorize(Resource::Group(group))?,
             R::TopicUsage(_) | R::RemoteBytes(_) | R::Usage { .. } | R::Traffic { .. } | R::Events { .. } => {
                 authorize_cluster(broker, self.context, Operation::Describe)?;
@@ -83,6 +83,10 @@ impl Summarizer<'_> {
                 json(&self.topics(query).await)
             }
             R::TopicUsage(names) => json(&self.topic_usage(&names).await),
+            R::AddingReplicas(names) => {
+                let _permit = response_permit(broker).await;
+                json(&self.adding_replicas(&names).await)
+            }
             R::RemoteBytes(name) => {
                 self.authorize(Resource::Topic(&name))?;
                 let _permit = response_permit(broker).await;
@@ -126,10 +130,9 @@ impl Summarizer<'_> {
         for states in topic.partitions.chunks(PARTITIONS_PER_STEP) {
             self.yield_budget.spend(1 + states.len() / PARTITIONS_PER_COST).await;
             for state in states {
-                let is_missing = |replica| !state.isr.contains(replica) && !state.adding.contains(replica);
                 counts.partitions += 1;
                 counts.leaderless += usize::from(image.is_fenced(state.leader));
-                counts.under_replicated += usize::from(state.replicas.iter().any(is_missing));
+                counts.under_replicated += usize::from(state.is_under_replicated());
                 counts.under_min_isr += usize::from(state.isr.len() < state.effective_min_isr(min_isr));
             }
         }
@@ -193,8 +196,7 @@ impl Summarizer<'_> {
                     continue;
                 }
                 if is_listed {
-                    let replicas =
-                        topic.partitions.first().map_or(0, |it| it.replicas.len().saturating_sub(it.adding.len()));
+                    let replicas = topic.partitions.iter().map(|it| it.replication_factor()).min().unwrap_or(0);
                     let (name, is_internal) = (name.clone(), is_internal(name));
                     page.topics.push(TopicRow { name, is_internal, replicas, counts, usage: None });
                 }
@@ -214,6 +216,18 @@ impl Summarizer<'_> {
             usages.extend(usage.map(|usage| (name.as_str(), usage)));
         }
         usages
+    }
+
+    async fn adding_replicas<'n>(&self, names: &'n [String]) -> BTreeMap<&'n str, BTreeMap<i32, Vec<i32>>> {
+        let image = self.broker.image();
+        let mut adding = BTreeMap::new();
+        for name in names.iter().take(MAX_ROWS) {
+            let Some(topic) = image.topic(name).filter(|_| self.sees_topic(name)) else { continue };
+            self.yield_budget.spend(2 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+            let moving = (0..).zip(&topic.partitions).filter(|(_, state)| !state.adding.is_empty());
+            adding.insert(name.as_str(), moving.map(|(index, state)| (index, state.adding.clone())).collect());
+        }
+        adding
     }
 
     async fn remote_bytes(&self, name: &str) -> BTreeMap<i32, u64> {

@@ -25,6 +25,8 @@ pub(crate) enum SummaryRequest {
     TopicUsage(Vec<String>),
     /// The bytes in the remote tier by partition index, if there are any. Needs Describe on the cluster.
     RemoteBytes(String),
+    /// The replicas that reassignments are adding to the named topics, by topic and partition index.
+    AddingReplicas(Vec<String>),
     /// [`NodeUsage`]. Needs Describe on the cluster.
     Usage { with_cores: bool },
     /// The [`TrafficPoint`]s of this many seconds. Needs Describe on the cluster.

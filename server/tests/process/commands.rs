@@ -148,8 +148,9 @@ fn records_are_selected_and_copied_without_loss() {
         ("--key-separator :", "v".to_owned(), "key separator"),
         ("", "v".repeat(3000), "acknowledged 0 records"),
     ] {
-        let ran = cli.run_with_input(&format!("topic produce small {flags}"), input.as_bytes()).expect_status(1);
-        assert!(ran.stderr.contains(message), "{ran:?}");
+        let ran = cli.run_with_input(&format!("topic produce small {flags}"), input.as_bytes());
+        let status = if message.starts_with("Line 2") { 3 } else { 1 };
+        assert!(ran.status == status && ran.stderr.contains(message), "{ran:?}");
     }
     assert_eq!(cli.ok("topic consume small --from 3000"), "v\n");
     cli.fails("topic consume small --grep (", 2, "unclosed group");
@@ -247,7 +248,7 @@ fn apply_shows_a_diff_and_converges() {
     let file = "[[topic]]\nname = 'new'\npartitions = 2\nconfig = { cleanup.policy = ['compact', 'delete'] }\n\
                 [[topic]]\nname = 'old'\npartitions = 3\nreplicas = 1\n[topic.config]\n'retention.ms' = '1d'\n";
     let diff = "+ new: 2 partitions, 1 replica\n    cleanup.policy: compact,delete\n~ old\n    partitions: 1 -> 3\n    \
-                retention.ms: 604800000 (7 d) -> 86400000 (1 d)\n    This can delete records.\n";
+                retention.ms: 604800000 (7 d) -> 86400000 (1 d)\n    This can delete records: up to 0 records.\n";
     assert_eq!(apply(file, "").expect_status(2).stdout, diff);
     apply(file, "--dry-run").expect_status(0);
     for (wrong, right, message) in [

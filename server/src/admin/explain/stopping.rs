@@ -81,12 +81,15 @@ fn partition_loss(Partition { facts, id, state }: Partition<'_>, ids: &[i32]) ->
                     Command::WaitUntilOkToStop(ids.to_vec()),
                 )
         }
-        () if state.replicas.len() > min => finding.of(id, &[]).step("stop fewer nodes at a time", None),
+        () if state.replicas.len() - state.adding.len() > min => {
+            finding.of(id, &[]).step("stop fewer nodes at a time", None)
+        }
         () => {
             let wanted = state.min_isr.unwrap_or(1).max(2) + 1;
-            let finding = finding
-                .of(id, &[])
-                .detail(format!("It has only {}, so waiting does not help.", count(state.replicas.len(), "replica")));
+            let finding = finding.of(id, &[]).detail(format!(
+                "It has only {}, so waiting does not help.",
+                count(state.replicas.len() - state.adding.len(), "replica")
+            ));
             match facts.nodes.values().filter(|it| it.address.is_some()).count() >= wanted {
                 true => finding
                     .step("add replicas while all brokers are up", Command::SetReplicas(id.topic.clone(), wanted)),

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Limit, decode_cursor, encode_cursor};
-use crate::admin::clock::now;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
 use crate::admin::records::{Record, RecordFilter, SearchScope};
@@ -28,8 +27,6 @@ const SAMPLE_POLL_BYTES: usize = 256 << 10;
 /// The pause between two polls of a stream. Each poll reads the metadata of the topic, which adds time per partition.
 const STREAM_PAUSE: Duration = Duration::from_millis(250);
 const STREAM_PAUSE_PER_PARTITION: Duration = Duration::from_micros(200);
-/// The interval at which a stream looks for added partitions.
-const NEW_PARTITION_INTERVAL: Duration = Duration::from_secs(3);
 /// A sampling stream skips to the end of a partition that is this many offsets ahead.
 const MAX_SAMPLE_LAG: i64 = 1_000;
 /// The most records in one event of a sampling stream.
@@ -154,15 +151,11 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
         None => RecordReader::new(call.admin(), topic, options)?,
     };
     let pause = STREAM_PAUSE + STREAM_PAUSE_PER_PARTITION * reader.topic().partitions.len() as u32;
-    let (reserved, mut next_check) = (call.memory.bytes(), now());
+    let reserved = call.memory.bytes();
     let poll_bytes = if query.sample { SAMPLE_POLL_BYTES } else { STREAM_POLL_BYTES };
     // Only a fetch needs Read. Its denial should be the status of the response.
     let mut first = Some(reader.poll(poll_bytes)?);
     call.stream(reserved, |stream| {
-        if now() >= next_check {
-            reader.follow_new_partitions()?;
-            next_check = now() + NEW_PARTITION_INTERVAL;
-        }
         let mut polled = first.take().map_or_else(|| reader.poll(poll_bytes), Ok)?;
         let mut skipped = polled.deleted.iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
         if query.sample {

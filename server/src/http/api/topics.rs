@@ -56,8 +56,10 @@ pub(super) struct Topic {
     partitions: usize,
     /// The replication factor.
     replicas: usize,
+    /// An upper limit on the number of records. Null without `count_records`, or if an offset cannot be read.
+    max_records: Option<u64>,
     leaderless: usize,
-    /// The partitions with a replica outside the ISR.
+    /// The partitions with a replica outside the ISR, other than one that is being added.
     under_replicated: usize,
     /// The size of the leaders' replicas on their disks.
     local_bytes: Option<u64>,
@@ -89,9 +91,17 @@ struct TopicNode {
     bytes: Option<u64>,
 }
 
-pub(super) fn get(call: &Call, _: NoQuery, (): ()) -> ApiResult<Topic> {
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct TopicDetails {
+    /// Also return `max_records`, which reads the offsets of every partition.
+    count_records: bool,
+}
+
+pub(super) fn get(call: &Call, query: TopicDetails, (): ()) -> ApiResult<Topic> {
     let (admin, mut nodes) = (call.admin(), BTreeMap::<i32, TopicNode>::new());
-    let topic = admin.topic(call.name("topic"))?;
+    let topic = admin.topic_with_moves(call.name("topic"))?;
     let mut online = BTreeSet::new();
     for (partition, id) in topic.partitions.iter().flat_map(|it| it.replicas.iter().map(move |id| (it, *id))) {
         let node = nodes.entry(id).or_insert(TopicNode { node: id, ..TopicNode::default() });
@@ -127,8 +137,9 @@ pub(super) fn get(call: &Call, _: NoQuery, (): ()) -> ApiResult<Topic> {
         is_internal: topic.is_internal,
         partitions: topic.partitions.len(),
         replicas: replication_factor(&topic),
+        max_records: query.count_records.then(|| admin.max_records(std::slice::from_ref(&topic)).remove(0)).flatten(),
         leaderless: topic.partitions.iter().filter(|it| it.leader.is_none()).count(),
-        under_replicated: topic.partitions.iter().filter(|it| it.isr.len() < it.replicas.len()).count(),
+        under_replicated: topic.partitions.iter().filter(|it| it.is_under_replicated()).count(),
         local_bytes: (sizes.len() == topic.partitions.len()).then_some(local_bytes),
         remote_bytes: remote.ok().map(|sizes| sizes.values().sum()),
         skew,
@@ -148,7 +159,7 @@ pub(super) struct Partition {
 }
 
 pub(super) fn partitions(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Partition>> {
-    let topic = call.admin().topic(call.name("topic"))?;
+    let topic = call.admin().topic_with_moves(call.name("topic"))?;
     let mut page = query.select(topic.partitions, |it| it.partition)?;
     let topic = TopicInfo { partitions: std::mem::take(&mut page.items), ..topic };
     let ((partitions, problems), remote) =
@@ -179,8 +190,6 @@ pub(super) fn configs(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<C
 pub(super) struct ChangedTopic {
     #[serde(flatten)]
     change: TopicChange,
-    /// True if the cluster may delete existing records sooner after the change.
-    may_delete_records: bool,
     dry_run: bool,
 }
 
@@ -219,7 +228,7 @@ pub(super) fn create(call: &Call, _: NoQuery, body: NewTopic) -> ApiResult<Chang
     let NewTopic { name, partitions, replicas, configs, dry_run } = body;
     let configs = with_units(configs.into_iter().map(|(name, value)| (name, Some(value))).collect())?;
     let change = call.admin().create_topic(&TopicSpec { name, partitions, replicas, configs }, dry_run)?;
-    Ok(ChangedTopic { change, may_delete_records: false, dry_run })
+    Ok(ChangedTopic { change, dry_run })
 }
 
 #[derive(Default, Deserialize)]
@@ -238,9 +247,9 @@ pub(super) fn alter(call: &Call, _: NoQuery, body: TopicPatch) -> ApiResult<Chan
     let (name, configs) = (call.name("topic").to_owned(), with_units(body.configs)?);
     let change = call.admin().plan_topic(&TopicSpec { name, partitions: body.partitions, replicas: None, configs })?;
     if !body.dry_run {
-        call.admin().change_topic(&change)?;
+        call.admin().change_topic(&change).map_err(|failed| failed.error)?;
     }
-    Ok(ChangedTopic { may_delete_records: change.may_delete_records(), change, dry_run: body.dry_run })
+    Ok(ChangedTopic { change, dry_run: body.dry_run })
 }
 
 #[derive(Deserialize)]

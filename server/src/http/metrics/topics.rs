@@ -169,15 +169,17 @@ fn exporter_names(text: &mut Renderer<'_>, named: &[(String, &Led<'_>)], image: 
         ("kafka_topic_partition_current_offset", "High watermark.", |led| led.row.offsets.committed),
         ("kafka_topic_partition_oldest_offset", "Log start offset.", |led| led.row.offsets.start),
         ("kafka_topic_partition_in_sync_replica", "ISR size.", |led| led.state.isr.len() as i64),
-        ("kafka_topic_partition_replicas", "Assigned replicas.", |led| led.state.replicas.len() as i64),
+        ("kafka_topic_partition_replicas", "Assigned replicas, without those being added.", |led| {
+            led.state.replication_factor() as i64
+        }),
         ("kafka_topic_partition_leader", "Broker id of the leader.", |led| led.state.leader.into()),
         ("kafka_topic_partition_leader_is_preferred", "1 if the first replica leads, otherwise 0.", |led| {
             (led.state.replicas.first() == Some(&led.state.leader)).into()
         }),
         (
             "kafka_topic_partition_under_replicated_partition",
-            "1 if a replica is outside the ISR, otherwise 0.",
-            |led| (led.state.isr.len() < led.state.replicas.len()).into(),
+            "1 if a replica is outside the ISR and is not being added, otherwise 0.",
+            |led| led.state.is_under_replicated().into(),
         ),
     ];
     for (name, help, select) in families {

@@ -45,9 +45,12 @@ fn a_topic_is_created_altered_and_deleted() {
     http.get("topics/t").expect_problem(404, "not-found");
     http.post("topics", json!({ "name": "t", "partitions": 2, "configs": { "retention.ms": "2h" } })).expect(201);
     http.post("topics", json!({ "name": "t" })).expect_problem(409, "already-exists");
+    http.post("topics/t/records", json!({ "records": [{ "value": "v" }] })).expect(200);
     let alter = |dry_run| {
         let patch = json!({ "partitions": 3, "configs": { "retention.ms": "1h" }, "dry_run": dry_run });
-        assert_eq!(http.send("PATCH", "topics/t", patch).expect(200).json()["may_delete_records"], true);
+        let change = http.send("PATCH", "topics/t", patch).expect(200).json();
+        assert_eq!([&change["may_delete_records"], &change["max_deleted_records"]], [&json!(true), &json!(1)]);
+        assert_eq!(http.get("topics/t?count_records=true").json()["max_records"], 1);
         (http.get("topics/t").json()["partitions"].clone(), retention())
     };
     assert_eq!(alter(true), (json!(2), json!("7200000")));

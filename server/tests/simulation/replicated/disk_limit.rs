@@ -160,12 +160,12 @@ fn a_decommission_that_does_not_fit_is_refused() {
 #[test]
 fn a_partition_that_outgrows_its_target_deletes_nothing_there() {
     run(&[1, 2], |it| {
-        it.fill(OWN, &[2, 1], 4 * MIB);
+        it.fill(OWN, &[2, 1], 5 * MIB / 2);
         it.fill(OTHER, &[3], MIB / 2);
         let start = OperationsRequest::Start { goal: Goal::Decommission { node: 3 }, throttle: Some(50_000) };
         it.operate(start).expect("the partition fits");
         it.cluster.world.run_for(ms(1_000));
-        it.produce(OTHER, 5 * MIB);
+        it.produce(OTHER, 6 * MIB);
         it.cluster.world.run_for(ms(15_000));
         it.assert_nothing_deleted();
         assert_eq!(it.replicas(OTHER), [3]);
@@ -180,7 +180,7 @@ fn a_reassignment_waits_for_space() {
         it.client(OTHER).request_replicas(vec![2]);
         it.assert_nothing_deleted();
         assert_eq!(it.replicas(OTHER), [2, 3]);
-        it.client(OWN).retry(async |clients, router, id| load::delete_before(clients, router, id, 60).await);
+        it.client(OWN).retry(async |clients, router, id| load::delete_before(clients, router, id, 64).await);
         it.client(OTHER).move_to(&[2], 1);
         assert_eq!(it.start_offset(OTHER), 0);
     });

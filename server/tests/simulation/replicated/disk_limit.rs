@@ -5,9 +5,8 @@
 use std::rc::Rc;
 
 use engine::controller::operations::api::{Goal, OperationsRequest};
-use engine::io::sim::store::{SimStore, StoreMode};
+use engine::io::sim::store::{Refusal, SimStore, StoreMethod};
 use engine::io::sim::{CrashKind, Faults, World};
-use engine::io::store::StoreErrorKind;
 use engine::node::MaxDisk;
 use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
 use engine::protocol::messages::produce::ProduceResponse;
@@ -203,6 +202,8 @@ fn fill_with_tiered_records(replicas: &'static [i32]) {
     run(&[2], |it| {
         it.tier();
         it.fill(OWN, &[2], 3 * MIB);
+        // A deletion that fails does not stop the uploads.
+        it.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Delete), name: String::new() }));
         it.fill(OTHER, replicas, 14 * MIB);
         it.assert_nothing_deleted();
         it.client(OTHER).move_to(replicas, replicas.len());
@@ -236,7 +237,7 @@ fn a_tiered_partition_moves_to_a_broker_that_is_smaller_than_its_local_log() {
 fn records_are_deleted_only_after_uploads_have_failed_for_a_while() {
     run(&[2], |it| {
         it.tier();
-        it.store.set_mode(StoreMode::Failing(StoreErrorKind::Unavailable));
+        it.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Put), name: "topics/".to_owned() }));
         it.fill(OWN, &[2], 3 * MIB);
         it.fill(OTHER, &[2], 9 * MIB / 2);
         it.assert_nothing_deleted();

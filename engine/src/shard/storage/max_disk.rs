@@ -207,8 +207,8 @@ impl LimitUsage<'_> {
         self.used > self.limit / 100 * URGENT_PERCENT
     }
 
-    /// Returns the bytes by which the usage is above the low-water mark, or the disk is too full for producers, once the
-    /// deleted files are gone. It is negative while there is space.
+    /// Returns the bytes by which the usage is above the low-water mark, or the disk is too full for producers, once
+    /// the deleted files are gone. It is negative while there is space.
     fn excess(&self) -> i128 {
         let above_mark = i128::from(self.used) - i128::from(MaxDisk::low_water(self.limit));
         let missing = |disk: &Disk| i128::from(disk.reserved_bytes()) - i128::from(disk.available_to_producers());
@@ -538,7 +538,7 @@ impl MaxDiskEnforcer {
         self.delete_candidates(candidates, bytes).await
     }
 
-    /// Evicts this shard's oldest uploaded segments in `data_dirs` until `bytes` are freed, and returns the bytes freed.
+    /// Evicts this shard's oldest uploaded segments in `data_dirs` until `bytes` are freed. Returns the bytes freed.
     pub(super) async fn evict_segments_in(&self, data_dirs: &[usize], bytes: u64) -> u64 {
         let mut candidates = self.candidates(data_dirs, true).await;
         candidates.sort_by_key(|candidate| (candidate.received_s, candidate.log.borrow().id, candidate.end_offset));

@@ -186,7 +186,7 @@ impl Uploader {
         }
     }
 
-    /// Starts the partition's expedited uploads without waiting for the task interval. Returns true if its uploads fail.
+    /// Starts the partition's expedited uploads without waiting for the task interval. Returns true if they fail.
     pub(in crate::shard) fn expedite(&self, id: PartitionId) -> bool {
         let Some(leadership) = self.leadership(id).filter(|it| it.uploadable_bytes() > 0) else { return false };
         let mut schedules = self.schedules.borrow_mut();

@@ -14,7 +14,7 @@ use crate::metadata::configs::effective::TopicConfig;
 use crate::metadata::configs::topic_configs::is_tiered;
 use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
 use crate::metadata::remote::RemotePointer;
-use crate::metadata::{MetadataRecord, features, is_internal};
+use crate::metadata::{MetadataImage, MetadataRecord, features, is_internal};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::version::Version;
 
@@ -64,7 +64,7 @@ pub enum RemoteRestore {
     },
     /// Elects a leader after [`RemoteRestore::Adopt`].
     Elect(PartitionId),
-    /// Creates a topic under its old id.
+    /// Creates a topic under its old id, or the partitions that it does not have yet. Their retention is paused.
     Topic {
         /// The topic's id.
         id: Uuid,
@@ -75,12 +75,15 @@ pub enum RemoteRestore {
     },
     /// Applies encoded metadata records from a backup: ACLs, quotas, configs, purges and the next producer id.
     Settings(Bytes),
+    /// Lets retention delete the records of restored partitions.
+    ResumeRetention(Vec<PartitionId>),
 }
 variants!(RemoteRestore {
     1 => Adopt { id, leader, sequence, pointer, min_epoch },
     2 => Elect(id),
     3 => Topic { id, topic, pointers },
     4 => Settings(records),
+    5 => ResumeRetention(ids),
 });
 
 pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Result<(), ApiError> {
@@ -98,9 +101,8 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             if !image.voters.is_empty() {
                 (state.leader, state.last_known_leader) = (NO_LEADER, *leader);
             }
-            let (generation, start) =
-                (pointer.generation.max(current.generation + 1), pointer.start.max(current.start));
-            let pointer = RemotePointer { generation, start, ..*pointer };
+            let generation = pointer.generation.max(current.generation + 1);
+            let pointer = RemotePointer { generation, ..pointer.succeeding(&current) };
             context.records.push(MetadataRecord::RemotePointer { topic_id, partition, pointer });
             context.records.push(MetadataRecord::Partition { topic_id, partition, state });
         }
@@ -116,19 +118,27 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             }));
         }
         RemoteRestore::Topic { id, topic, pointers } => {
-            if image.topics.contains_key(id) || image.deleted.contains(id) || image.remote.purges.contains_key(id) {
-                return Err(invalid("This cluster already has, or has deleted, a topic with that id."));
+            if image.deleted.contains(id) || image.remote.purges.contains_key(id) {
+                return Err(invalid("This cluster has deleted the topic with that id."));
             }
-            let is_tiered = topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
-            let is_tiered = self::is_tiered(&is_tiered.collect());
+            let existing = image.topics.get(id);
+            let first = existing.map_or(0, |topic| topic.partitions.len() as i32);
+            if existing.is_some() && first >= topic.partitions {
+                return Ok(());
+            }
+            let configs = topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+            let is_tiered = is_tiered(&existing.map_or_else(|| configs.collect(), |topic| topic.configs.clone()));
             if *id == Uuid::ZERO
-                || is_internal(&topic.name)
+                || is_internal(existing.map_or(&topic.name, |topic| &topic.name))
                 || pointers.keys().any(|index| !is_tiered || !(0..topic.partitions).contains(index))
             {
                 return Err(invalid("The topic's id, name or partitions are not valid."));
             }
+            if is_tiered {
+                check_store_is_enabled(context)?;
+            }
             pointers.values().try_for_each(|(pointer, epoch)| check_pointer(pointer, *epoch))?;
-            topics::create_with_id(context, topic, *id)?;
+            topics::restore(context, topic, *id)?;
             for record in &mut context.records {
                 if let MetadataRecord::Partition { partition, state, .. } = record
                     && let Some((pointer, epoch)) = pointers.get(partition)
@@ -136,15 +146,22 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
                     *state = unclean_state(state, pointer, *epoch).expect("the pointer has been checked");
                 }
             }
-            let record =
-                |(&partition, &(pointer, _))| MetadataRecord::RemotePointer { topic_id: *id, partition, pointer };
-            context.records.extend(pointers.iter().map(record));
+            for (&partition, &(pointer, _)) in pointers.range(first..) {
+                let restored_end = pointer.end.max(pointer.start);
+                let mut pointer = RemotePointer { restored_end, is_retention_paused: true, ..pointer };
+                if planted!(RestoreInheritsRetention) {
+                    pointer.is_retention_paused = false;
+                }
+                context.records.push(MetadataRecord::RemotePointer { topic_id: *id, partition, pointer });
+            }
         }
+        RemoteRestore::ResumeRetention(ids) => context.records.extend(ids.iter().filter_map(|id| resumed(image, *id))),
         RemoteRestore::Settings(bytes) => {
             let records = MetadataRecord::decode_all(bytes.clone()).map_err(|error| invalid(&error.to_string()))?;
             context.records.extend(records.into_iter().filter(|record| match record {
                 MetadataRecord::ProducerIds { next } => *next > image.next_producer_id,
                 MetadataRecord::RemotePurge { topic_id, .. } => !image.topics.contains_key(topic_id),
+                MetadataRecord::TopicConfig { topic_id, .. } => image.topics.contains_key(topic_id),
                 MetadataRecord::BrokerConfig { broker, .. } => broker.is_none(),
                 MetadataRecord::Acl { .. }
                 | MetadataRecord::ClientQuota { .. }
@@ -154,6 +171,13 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
         }
     }
     Ok(())
+}
+
+/// Returns the record that resumes a partition's retention, or `None` if that is not paused.
+fn resumed(image: &MetadataImage, PartitionId { topic_id, partition }: PartitionId) -> Option<MetadataRecord> {
+    let current = image.remote.pointer(topic_id, partition);
+    let pointer = RemotePointer { is_retention_paused: false, ..current };
+    current.is_retention_paused.then_some(MetadataRecord::RemotePointer { topic_id, partition, pointer })
 }
 
 /// Rejects values that could later overflow.
@@ -220,12 +244,20 @@ fn changed(current: RemotePointer, change: PointerChange) -> Option<RemotePointe
         _ if current.is_frozen => None,
         PointerChange::Commit(next) => {
             let is_next = next.sequence == current.sequence + 1 && next.generation == current.generation;
-            (is_next && next.end >= current.end)
-                .then_some(RemotePointer { start: next.start.max(current.start), ..next })
+            (is_next && next.end >= current.end).then_some(next.succeeding(&current))
         }
         PointerChange::RaiseStart(start) => Some(RemotePointer { start: start.max(current.start), ..current }),
         PointerChange::Freeze => Some(RemotePointer { is_frozen: true, ..current }),
     }
+}
+
+fn check_store_is_enabled(context: &Context<'_>) -> Result<(), ApiError> {
+    if context.image.broker_values(context.settings).boolean("remote.log.storage.system.enable") {
+        return Ok(());
+    }
+    let reason = "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log \
+                  storage. Start every node with --remote-store.";
+    Err(ApiError::new(ErrorCode::InvalidConfig, reason))
 }
 
 /// Validates the tiered storage configs of `topic` when they change from `before` to `after`, as Kafka's `LogConfig`
@@ -249,12 +281,8 @@ pub(super) fn check_configs(
                       `remote.storage.enable=false,remote.log.delete.on.disable=true`.";
         return if config.remote_delete_on_disable { Ok(()) } else { invalid(reason.into()) };
     }
-    if !is_tiered(before) && !broker.boolean("remote.log.storage.system.enable") {
-        return invalid(
-            "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log \
-             storage. Start every node with --remote-store."
-                .into(),
-        );
+    if !is_tiered(before) {
+        check_store_is_enabled(context)?;
     }
     if features::version(context.image) < Version::V3 {
         return invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`.".into());
@@ -294,10 +322,21 @@ pub(super) fn check_configs(
 }
 
 /// Returns the records that must accompany the change of a topic's configs to `after`. They empty the pointers if
-/// tiering is switched off (TS23).
+/// tiering is switched off (TS23). They resume a paused retention if the change sets every limit that remains (TS26).
 pub(super) fn on_configs_changed(context: &Context<'_>, topic_id: Uuid, after: &Configs) -> Vec<MetadataRecord> {
     let topic = &context.image.topics[&topic_id];
-    let partitions = if is_tiered(&topic.configs) && !is_tiered(after) { topic.partitions.len() as i32 } else { 0 };
+    if is_tiered(after) {
+        let config = TopicConfig::resolve(after, &context.image.broker_values(context.settings));
+        let is_set = |name: &str| after.contains_key(name) && after.get(name) != topic.configs.get(name);
+        let limits = [("retention.ms", config.retention_ms), ("retention.bytes", config.retention_bytes)];
+        let is_chosen = limits.iter().any(|(name, _)| is_set(name))
+            && limits.iter().all(|(name, limit)| is_set(name) || *limit < 0);
+        let partitions = context.image.remote.partitions_of(topic_id).take_while(|_| is_chosen);
+        return partitions
+            .filter_map(|partition| resumed(context.image, PartitionId { topic_id, partition }))
+            .collect();
+    }
+    let partitions = if is_tiered(&topic.configs) { topic.partitions.len() as i32 } else { 0 };
     let emptied = |partition| context.image.remote.pointer(topic_id, partition).switched_off();
     (0..partitions)
         .map(|partition| MetadataRecord::RemotePointer { topic_id, partition, pointer: emptied(partition) })

@@ -125,6 +125,22 @@ const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 #[test]
+fn a_large_topic_is_restored_in_repeatable_steps() {
+    use crate::metadata::remote::RemotePointer;
+    let mut cluster = Cluster::new(&[("remote.log.storage.system.enable", "true")]);
+    let id = Uuid([7; 16]);
+    let tiered = with_config("remote.storage.enable", "true");
+    for partitions in [10_000, 10_000, 10_005, 10_000] {
+        let pointers = [(partitions - 1, (RemotePointer { end: 9, ..RemotePointer::default() }, 3))].into();
+        let step = remote::RemoteRestore::Topic { id, topic: NewTopic { partitions, ..tiered.clone() }, pointers };
+        assert_eq!(cluster.handle(ControllerRequest::RestoreRemote(step)), ControllerReply::Done(Ok(())));
+    }
+    let topic = cluster.topic(&tiered.name);
+    assert!(topic.partitions.len() == 10_005 && topic.partitions[10_004].leader_epoch > 3);
+    assert_eq!([9_999, 10_004].map(|index| cluster.controller.image().remote.pointer(id, index).restored_end), [9, 9]);
+}
+
+#[test]
 fn partition_limit_exempts_internal_topics() {
     let mut cluster = Cluster::new(&[]);
     cluster.controller.set_limits(MetadataLimits { partitions: INTERNAL_PARTITIONS + 10, ..MetadataLimits::NONE });

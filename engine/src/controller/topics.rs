@@ -131,12 +131,16 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
     results
 }
 
-/// Creates a topic that is being restored, under its old id.
-pub(super) fn create_with_id(context: &mut Context<'_>, topic: &NewTopic, id: Uuid) -> Result<(), ApiError> {
-    if total_requested_partitions(context, std::iter::once(topic)) > MAX_PARTITIONS_PER_REQUEST as i64 {
-        return Err(too_many_partitions());
+/// Creates a topic that is being restored under its old id, or adds the partitions that it does not have yet.
+pub(super) fn restore(context: &mut Context<'_>, topic: &NewTopic, id: Uuid) -> Result<(), ApiError> {
+    let mut budget = PartitionBudget::new(context);
+    match context.image.topics.get(&id) {
+        Some(existing) => {
+            let more = NewPartitions { name: existing.name.clone(), count: topic.partitions, assignments: None };
+            grow(context, &more, false, &mut budget)
+        }
+        None => create_one(context, topic, Some(id), false, &mut budget).map(drop),
     }
-    create_one(context, topic, Some(id), false, &mut PartitionBudget::new(context)).map(drop)
 }
 
 fn create_one(
@@ -148,7 +152,10 @@ fn create_one(
 ) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
     let mut settings = settings(&topic.configs)?;
-    remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?;
+    // A restored topic has worked with its configs, although a default may have changed since they were validated.
+    if id.is_none() {
+        remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?;
+    }
     let replicas = placement::place_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
     budget.reserve(context, &topic.name, replicas.len())?;

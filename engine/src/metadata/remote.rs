@@ -41,6 +41,10 @@ pub struct RemotePointer {
     pub max_timestamp: i64,
     /// The first of those objects. It tells whether retention has to read the manifest.
     pub oldest: ObjectSummary,
+    /// The offset at which the log continued after this cluster restored it, or 0 if it was not restored (TS26).
+    pub restored_end: i64,
+    /// True from a restore until the operator has accepted the retention. Retention deletes nothing meanwhile (TS26).
+    pub is_retention_paused: bool,
 }
 fields!(RemotePointer {
     sequence,
@@ -54,7 +58,9 @@ fields!(RemotePointer {
     end_epoch,
     bytes,
     max_timestamp,
-    oldest
+    oldest,
+    restored_end,
+    is_retention_paused
 });
 
 /// The values of an object that retention needs.
@@ -81,7 +87,20 @@ impl RemotePointer {
     pub(crate) fn switched_off(&self) -> RemotePointer {
         let (sequence, generation) = (self.sequence + 1, self.generation + 1);
         let end = if planted!(SwitchOffKeepsEnd) { self.end } else { self.start };
-        RemotePointer { sequence, generation, start: self.start, end, ..RemotePointer::default() }
+        RemotePointer {
+            sequence,
+            generation,
+            start: self.start,
+            end,
+            restored_end: self.restored_end,
+            ..RemotePointer::default()
+        }
+    }
+
+    /// Returns this pointer as the successor of `current`, with the fields that no manifest has.
+    pub(crate) fn succeeding(self, current: &RemotePointer) -> RemotePointer {
+        let RemotePointer { restored_end, is_retention_paused, .. } = *current;
+        RemotePointer { start: self.start.max(current.start), restored_end, is_retention_paused, ..self }
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
@@ -100,6 +119,8 @@ impl RemotePointer {
         out.put_u64(self.oldest.bytes);
         out.put_i64(self.oldest.max_timestamp);
         out.put_u32(self.oldest.received_s);
+        out.put_i64(self.restored_end);
+        out.put_u8(self.is_retention_paused.into());
     }
 
     pub(super) fn decode(body: &mut Bytes) -> Option<RemotePointer> {
@@ -121,6 +142,8 @@ impl RemotePointer {
                 max_timestamp: body.try_get_i64().ok()?,
                 received_s: body.try_get_u32().ok()?,
             },
+            restored_end: body.try_get_i64().ok()?,
+            is_retention_paused: body.try_get_u8().ok()? != 0,
         })
     }
 }

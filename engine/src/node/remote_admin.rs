@@ -12,7 +12,7 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 
 pub use self::backups::run_backups;
-pub use self::restore::{Backup, PreparedPartition, StoredPartitions};
+pub use self::restore::{RestoreStep, Resumption, procedure};
 use super::Core;
 use crate::controller::remote::{RemoteChange, RemoteRestore};
 use crate::controller::{ControllerReply, ControllerRequest};
@@ -24,10 +24,10 @@ use crate::metadata::image::LocalImage;
 use crate::metadata::remote::RemotePointer;
 use crate::protocol::{ApiError, ErrorCode};
 use crate::remote::adoption::{Candidate, Listing};
-pub use crate::remote::backup::{SavedOffset, SavedOffsets, SavedTopic};
 use crate::remote::catalog::Catalog;
 use crate::remote::client::StoreClient;
 use crate::remote::memory::MemoryPool;
+pub use crate::remote::retention::RetentionPolicy;
 pub use crate::remote::verify::Verified;
 use crate::remote::verify::{self, REQUEST_BYTES};
 use crate::shard::message::{Reply, Request, owner};
@@ -48,20 +48,13 @@ pub enum RemoteRequest {
     PlanAdoption(String, i32, ManifestChoice),
     /// Adopts a manifest, provided that the pointer still has the given sequence number: `()`.
     Adopt(String, i32, ManifestChoice, u64),
-    /// Finds the cluster that used the store before, and its newest backup: [`Backup`].
-    FindBackup,
-    /// Lists the partitions that have objects whose names are greater than the given one: [`StoredPartitions`].
-    ListPartitions(String),
-    /// Takes the store over from the cluster with this id, and restores its configs and quotas: `()`.
-    TakeOver(String),
-    /// Copies the manifest of a partition, given by topic id and index: [`PreparedPartition`].
-    PreparePartition(String, i32),
-    /// Creates a topic with the given pointers and leader epochs, by partition index: its replication factor.
-    RestoreTopic(SavedTopic, Vec<(i32, RemotePointer, i32)>),
-    /// Reads the offsets that a coordinator partition of the cluster with this id has saved: [`SavedOffsets`].
-    ReadOffsets(String, i32),
-    /// Restores the ACLs of the cluster with this id, and finishes the restore: `()`.
-    RestoreAcls(String),
+    /// Performs a step of a restore. [`procedure`] sends these.
+    Restore(RestoreStep),
+    /// Describes the effect of resuming the retention of a topic's partition, which has this many bytes that are not
+    /// uploaded: [`Resumption`].
+    PlanResumption(String, i32, u64),
+    /// Resumes the retention of a topic's partitions after a restore: `()`.
+    ResumeRetention(String, Vec<i32>),
 }
 
 /// The manifest to adopt.
@@ -107,7 +100,7 @@ pub struct AdoptionPlan {
 impl RemoteRequest {
     /// Returns true if the request needs only permission to describe the cluster.
     pub fn is_description(&self) -> bool {
-        matches!(self, Self::Status | Self::Verify(..))
+        matches!(self, Self::Status | Self::Verify(..) | Self::PlanResumption(..))
     }
 
     /// Describes the change for the audit log, or returns `None` if the request does not change the metadata or the owner.
@@ -115,9 +108,8 @@ impl RemoteRequest {
         match self {
             Self::Claim => Some("claim the remote store".to_owned()),
             Self::Adopt(topic, partition, choice, _) => Some(format!("{topic}-{partition}: adopt {choice:?}")),
-            Self::TakeOver(cluster) => Some(format!("take the remote store over from cluster {cluster}")),
-            Self::RestoreTopic(topic, _) => Some(format!("restore the topic {}", topic.name)),
-            Self::RestoreAcls(cluster) => Some(format!("restore the ACLs of cluster {cluster}")),
+            Self::Restore(step) => step.change(),
+            Self::ResumeRetention(topic, _) => Some(format!("resume the retention of the topic {topic}")),
             _ => None,
         }
     }
@@ -125,6 +117,10 @@ impl RemoteRequest {
 
 fn invalid(reason: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::InvalidRequest, reason.into())
+}
+
+fn json(response: Result<impl Serialize, ApiError>) -> Result<Vec<u8>, ApiError> {
+    Ok(serde_json::to_vec(&response?).expect("a response can be serialized"))
 }
 
 fn stopping() -> ApiError {
@@ -157,16 +153,18 @@ impl RemoteAdmin {
     /// # Errors
     /// A message for the operator if the request is invalid, or if the store or the controller fails.
     pub async fn serve(&self, request: RemoteRequest) -> Result<Vec<u8>, ApiError> {
-        fn json(response: Result<impl Serialize, ApiError>) -> Result<Vec<u8>, ApiError> {
-            Ok(serde_json::to_vec(&response?).expect("a response can be serialized"))
-        }
         if matches!(request, RemoteRequest::Status) {
             return json(self.status().await);
         }
         if features::version(&self.image()) < Version::V3 {
             return Err(invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`."));
         }
-        let _memory = self.pool.reserve(2 * REQUEST_BYTES).await;
+        // Only a verification reads records. The other requests hold one manifest or backup at a time.
+        let max_bytes = match request {
+            RemoteRequest::Verify(..) => usize::MAX,
+            _ => self.core.memory_budget().share_bytes(),
+        };
+        let _memory = self.pool.reserve(max_bytes.min(2 * REQUEST_BYTES)).await;
         match request {
             RemoteRequest::Status => unreachable!("a status request has been answered"),
             RemoteRequest::Verify(topic, partition, offset) => json(self.verify(&topic, partition, offset).await),
@@ -175,13 +173,13 @@ impl RemoteAdmin {
             RemoteRequest::Adopt(topic, partition, choice, sequence) => {
                 json(self.adopt(&topic, partition, &choice, sequence).await)
             }
-            RemoteRequest::FindBackup => json(restore::find_backup(self).await),
-            RemoteRequest::ListPartitions(after) => json(restore::list_partitions(self, &after).await),
-            RemoteRequest::TakeOver(cluster) => json(restore::take_over(self, &cluster).await),
-            RemoteRequest::PreparePartition(id, partition) => json(restore::prepare(self, &id, partition).await),
-            RemoteRequest::RestoreTopic(topic, pointers) => json(restore::create_topic(self, topic, pointers).await),
-            RemoteRequest::ReadOffsets(cluster, partition) => json(restore::offsets(self, &cluster, partition).await),
-            RemoteRequest::RestoreAcls(cluster) => json(restore::acls(self, &cluster).await),
+            RemoteRequest::Restore(step) => restore::serve(self, step).await,
+            RemoteRequest::PlanResumption(topic, partition, bytes) => {
+                json(restore::plan_resumption(self, &topic, partition, bytes).await)
+            }
+            RemoteRequest::ResumeRetention(topic, partitions) => {
+                json(restore::resume_retention(self, &topic, &partitions).await)
+            }
         }
     }
 

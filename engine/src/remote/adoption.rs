@@ -102,6 +102,16 @@ impl Listing {
 }
 
 impl Candidate {
+    /// Returns all objects, oldest first.
+    pub(crate) fn objects(&self) -> impl Iterator<Item = &Entry> {
+        self.pages.iter().flatten().chain(&self.manifest.objects)
+    }
+
+    /// Returns the pointer to a copy of the manifest that `round` has written with `checksum`.
+    pub(crate) fn pointer(&self, round: RoundId, checksum: Checksum) -> RemotePointer {
+        self.manifest.pointer(round, checksum, self.objects().next().map(Entry::summary).unwrap_or_default())
+    }
+
     /// Writes the manifest and its pages again under the number `sequence`, and returns a pointer to the copy.
     pub(crate) async fn copy(
         &self,
@@ -117,7 +127,6 @@ impl Candidate {
         }
         let bytes = Bytes::from(seal(&manifest));
         client.put_verified(&round.manifest(id), &bytes).await?;
-        let oldest = self.pages.iter().flatten().chain(&manifest.objects).next().map(Entry::summary);
-        Ok(manifest.pointer(round, Checksum::of(&bytes), oldest.unwrap_or_default()))
+        Ok(self.pointer(round, Checksum::of(&bytes)))
     }
 }

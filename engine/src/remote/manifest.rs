@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::backup::Dated;
 use super::names::{self, RoundId};
+use super::retention::RetentionPolicy;
 use crate::log::PartitionId;
 use crate::metadata::remote::{ObjectSummary, RemotePointer};
 
@@ -138,6 +140,10 @@ pub(crate) struct Manifest {
     pub topic: String,
     pub partitions: usize,
     pub configs: BTreeMap<String, String>,
+    /// The retention that topics inherited on the writer, with the position of the metadata that `configs` is from.
+    pub inherited: Option<Dated<RetentionPolicy>>,
+    /// The instance id of the cluster whose restore has written this copy, or `None` if a leader wrote the manifest.
+    pub restored_by: Option<String>,
     /// The leader epoch in which the manifest was written.
     pub leader_epoch: i32,
     pub generation: u32,
@@ -183,6 +189,8 @@ impl Manifest {
             bytes: self.entries().map(|entry| entry.bytes).sum(),
             max_timestamp: self.entries().map(|entry| entry.max_timestamp).fold(-1, i64::max),
             oldest,
+            restored_end: 0,
+            is_retention_paused: false,
         }
     }
 }

@@ -14,5 +14,6 @@ pub(crate) mod manifest;
 pub(crate) mod memory;
 pub(crate) mod names;
 pub(crate) mod reader;
+pub(crate) mod retention;
 pub(crate) mod verify;
 pub(crate) mod writer;

@@ -18,7 +18,7 @@ pub(crate) const TOPICS: &str = "topics";
 const MANIFEST: &str = "manifest";
 
 /// Identifies an upload round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct RoundId {
     /// The sequence number of the commit that the round writes its objects for.
     pub sequence: u64,

@@ -62,6 +62,10 @@ pub struct TierStatus {
     pub lag_bytes: u64,
     /// Set while a replica needs an upload to stay within `--max-disk`. It says why the upload has not finished.
     pub space_wait: Option<String>,
+    /// The size of the records above the remote tier.
+    pub local_only_bytes: u64,
+    /// True if the partition was restored, and waits for `corelog remote resume-retention`.
+    pub is_retention_paused: bool,
     /// True if the partition waits for `corelog remote adopt`.
     pub is_frozen: bool,
     /// The reason why uploads or deletions do not succeed, if they do not.

@@ -12,6 +12,9 @@ impl AdminClient {
     pub(crate) fn remote<T: DeserializeOwned>(&self, target: Target<'_>, request: &RemoteRequest) -> AdminResult<T> {
         match request.is_description() {
             true => self.read_json(target, ApiKey::CorelogRemoteStorage, request),
+            false if matches!(request, RemoteRequest::Restore(_) | RemoteRequest::ResumeRetention(..)) => {
+                self.change_json_idempotent(target, ApiKey::CorelogRemoteStorage, request)
+            }
             false => self.change_json(target, ApiKey::CorelogRemoteStorage, request),
         }
     }

@@ -12,7 +12,7 @@ use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::json;
 
-use super::args::{ClientArgs, ask};
+use super::args::{ClientArgs, ConfirmArgs, ask};
 use super::outcome::{Outcome, health};
 use super::output::{note, progress, table};
 use crate::admin::{AdminClient, Target, in_parallel};
@@ -67,11 +67,31 @@ pub enum RemoteCommand {
         client: ClientArgs,
     },
     /// Restore the topics, group offsets, configs, quotas and ACLs of a lost cluster into a new cluster that has the same
-    /// --remote-store. The old cluster can no longer use the store afterwards
+    /// --remote-store. Shows the data and its retention, and asks. The old cluster can no longer use the store
+    /// afterwards. No restored record expires before resume-retention. Exits with status 3 if a part is not restored
     Restore {
-        /// The old cluster's id. Passing it confirms the restore without the interactive prompt
+        /// The old cluster's id, or the instance id in the store's owner marker. Passing it confirms the restore
+        /// without the interactive prompt
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
+        /// Show what would be restored, but change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Finish the restore even if topics or offsets cannot be restored, so that the new cluster begins its backups
+        #[arg(long)]
+        skip_failed: bool,
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Let the records of restored topics expire again. Shows the retention and the number of records that it deletes
+    /// at once, and asks
+    ResumeRetention {
+        /// The topic whose retention to resume [default: all restored topics]
+        topic: Option<String>,
+        /// How the change is confirmed.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
         /// How to connect to the cluster.
         #[command(flatten)]
         client: ClientArgs,
@@ -97,7 +117,12 @@ pub(super) fn run(command: RemoteCommand) -> Outcome {
                 .map_or(if empty { ManifestChoice::Empty } else { ManifestChoice::Newest }, ManifestChoice::Named);
             Survey::collect(&client)?.adopt(topic.as_deref(), partition, &choice, yes)?
         }
-        RemoteCommand::Restore { confirm, client } => restore::run(&client, confirm)?,
+        RemoteCommand::Restore { confirm, dry_run, skip_failed, client } => {
+            restore::run(&client, confirm, dry_run, skip_failed)?
+        }
+        RemoteCommand::ResumeRetention { topic, confirm, client } => {
+            restore::resume_retention(Survey::collect(&client)?, topic.as_deref(), confirm)?
+        }
     })
 }
 
@@ -203,7 +228,14 @@ impl Survey<'_> {
             false => table(head, self.partitions.chunk_by(|a, b| a.tier.topic == b.tier.topic).map(row)),
         };
         let describe = |it: &Partition| Some(format!("Partition {}: {}.", it.name(), it.tier.space_wait.as_ref()?));
-        let notes = Vec::from_iter(self.partitions.iter().filter_map(describe).chain(self.problems.iter().cloned()));
+        let mut notes: Vec<_> = self.partitions.iter().filter_map(describe).collect();
+        let paused = self.partitions.iter().filter(|it| it.tier.is_retention_paused).count();
+        if paused > 0 {
+            notes.push(format!(
+                "The retention of {paused} restored partitions is paused. Run `corelog remote resume-retention`."
+            ));
+        }
+        notes.extend_from_slice(&self.problems);
         if notes.is_empty() { table } else { format!("{table}\n\n{}", notes.join("\n")) }
     }
 

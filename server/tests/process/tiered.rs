@@ -1,5 +1,7 @@
 //! Tests tiered storage with a directory as the store, and the procedures of server/docs/tiered-storage.md.
 
+mod restore;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,6 +74,10 @@ impl Tiered {
     }
 
     fn start(&mut self) {
+        self.start_with(&[]);
+    }
+
+    fn start_with(&mut self, more_flags: &[&str]) {
         let url = format!("file://{}", self.store.display());
         let authorizer = format!("authorizer.class.name={STANDARD_AUTHORIZER}");
         let settings = [
@@ -84,7 +90,7 @@ impl Tiered {
         ];
         let flags: Vec<&str> =
             ["--remote-store", &url].into_iter().chain(settings.into_iter().flat_map(|it| ["--set", it])).collect();
-        (0..self.nodes).for_each(|number| self.cluster.start(number, &flags));
+        (0..self.nodes).for_each(|number| self.cluster.start(number, &[&flags, more_flags].concat()));
         (0..self.nodes).for_each(|number| self.cluster.await_ready(number));
     }
 

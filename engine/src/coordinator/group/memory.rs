@@ -79,7 +79,9 @@ impl GroupCoordinator {
             }
             WriteScope::Unrestricted => {
                 let id = match &request {
-                    GroupRequest::Commit { request, .. } => Some(request.group_id.to_string()),
+                    GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
+                        Some(request.group_id.to_string())
+                    }
                     GroupRequest::CommitInTransaction { request, .. } => Some(request.group_id.to_string()),
                     _ => None,
                 };
@@ -111,7 +113,9 @@ impl GroupCoordinator {
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 is_member(&request.group_id, &request.member_id, None)
             }
-            GroupRequest::Commit { request, .. } => self.groups.contains_key(&*request.group_id),
+            GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
+                self.groups.contains_key(&*request.group_id)
+            }
             GroupRequest::CommitInTransaction { request, .. } => self.groups.contains_key(&*request.group_id),
             _ => true,
         }
@@ -148,7 +152,9 @@ impl GroupCoordinator {
     /// is not an offset commit.
     fn growth_of_offsets(&self, request: &GroupRequest) -> usize {
         match request {
-            GroupRequest::Commit { request, .. } => self.growth_of_commit(request),
+            GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
+                self.growth_of_commit(request)
+            }
             GroupRequest::CommitInTransaction { request, .. } => self.growth_of_commit_in_transaction(request),
             _ => 0,
         }

@@ -118,6 +118,9 @@ pub enum GroupRequest {
         /// The API version of the request.
         version: i16,
     },
+    /// Commits offsets from a backup, for the partitions in which the group has none. The group may have members. The
+    /// reply is that of an OffsetCommit.
+    RestoreOffsets(OffsetCommitRequest<'static>),
     /// TxnOffsetCommit. The caller has checked that the transaction is open and that the topics exist.
     CommitInTransaction {
         /// The decoded request.
@@ -321,6 +324,10 @@ impl GroupCoordinator {
             }
             GroupRequest::Commit { request, version } => {
                 let reply = self.commit(context, &mut step, &request, version);
+                step.reply(ticket, reply);
+            }
+            GroupRequest::RestoreOffsets(request) => {
+                let reply = self.restore_offsets(context, &mut step, request);
                 step.reply(ticket, reply);
             }
             GroupRequest::CommitInTransaction { request, version } => {

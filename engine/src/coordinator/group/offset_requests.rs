@@ -5,7 +5,8 @@ use super::{Group, GroupCoordinator, GroupReply};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset};
 use crate::coordinator::{Context, Producer, Reply, Step, Topics};
 use crate::protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+    OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
 };
 use crate::protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
@@ -71,6 +72,45 @@ impl GroupCoordinator {
         if let Err(error) = checked {
             return error.into();
         }
+        self.store_commit(context, step, request)
+    }
+
+    pub(super) fn restore_offsets(
+        &mut self,
+        context: &mut Context<'_>,
+        step: &mut Step,
+        mut request: OffsetCommitRequest<'static>,
+    ) -> Reply {
+        let id = &*request.group_id;
+        let mut is_unstable = false;
+        for OffsetCommitRequestTopic { name, partitions, .. } in &mut request.topics {
+            partitions.retain(|partition| {
+                let present = self.offsets.fetch(id, name, partition.partition_index, true);
+                is_unstable |= present == FetchedOffset::Unstable;
+                present == FetchedOffset::Absent
+            });
+        }
+        let checked = match self.groups.get(id) {
+            // The saved offset would replace that of the open transaction, and is needed if the transaction aborts.
+            _ if is_unstable => Err(ErrorCode::UnstableOffsetCommit),
+            Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
+            Some(_) => Ok(()),
+            None => self.create_simple_group(id, -1, true),
+        };
+        match checked {
+            Ok(()) => self.store_commit(context, step, &request),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Stores the offsets of a commit that the group has accepted.
+    fn store_commit(
+        &mut self,
+        context: &mut Context<'_>,
+        step: &mut Step,
+        request: &OffsetCommitRequest<'static>,
+    ) -> Reply {
+        let id = &*request.group_id;
         let expire_timestamp =
             (request.retention_time_ms >= 0).then(|| context.wall_clock_ms.saturating_add(request.retention_time_ms));
         let mut topics = Vec::with_capacity(request.topics.len());

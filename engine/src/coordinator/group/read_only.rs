@@ -40,6 +40,7 @@ impl GroupRequest {
             GroupRequest::ConsumerHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => WriteScope::Group(&request.group_id),
             GroupRequest::Commit { .. }
+            | GroupRequest::RestoreOffsets(_)
             | GroupRequest::CommitInTransaction { .. }
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::Delete(_)

@@ -1,6 +1,7 @@
 //! Writes the backups of the metadata and of committed offsets (TS26).
 //!
 //! The unfenced broker with the lowest id saves the metadata, and each group coordinator's broker saves its offsets.
+//! Every broker saves the retention that its topics inherit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use crate::metadata::features;
 use crate::node::Core;
 use crate::protocol::ApiError;
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
-use crate::remote::backup::{self, SavedMetadata, SavedOffset, SavedOffsets};
+use crate::remote::backup::{
+    self, BrokerDefaults, Dated, Position, Progress, SavedMetadata, SavedOffset, SavedOffsets,
+};
 use crate::remote::manifest::{Checksum, seal};
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::RemoteTask;
@@ -29,11 +32,25 @@ use crate::version::Version;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The interval at which changed metadata is saved between two full backups. A restore must not apply an old retention.
 const METADATA_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between the warnings that the retention of restored partitions is still paused.
+const REMINDER_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The condition under which unchanged contents are saved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rewrite {
+    /// In a new leader epoch.
+    InEpoch(i32),
+    /// After any change of the metadata. A restore then knows that the backup is newer than the manifests.
+    AtNewPosition,
+    Never,
+}
 
 struct Backups {
     admin: RemoteAdmin,
-    /// The checksum of the last backup in each directory, if this broker has been the only writer since.
-    written: BTreeMap<String, (i32, Checksum)>,
+    /// The last backup in each directory, if this broker has been the only writer since.
+    written: BTreeMap<String, (Rewrite, Dated<Checksum>)>,
+    /// True if a restore writes these backups, as its last step.
+    is_for_restore: bool,
     /// The metadata log offset of the last image that was considered for a backup.
     image_offset: i64,
     /// The directories that may have more backups than are kept.
@@ -46,20 +63,21 @@ pub async fn run_backups(core: Core) {
     if core.config().remote_store.is_none() {
         return;
     }
-    let (mut backups, mut last_error) = (
-        Backups {
-            admin: RemoteAdmin::new(&core),
-            written: BTreeMap::new(),
-            image_offset: -1,
-            unpruned: BTreeSet::new(),
-        },
-        None,
-    );
+    let mut backups = Backups::new(&core, false);
+    let mut last_error = None;
+    let mut next_reminder = core.io().now();
     loop {
         let image = backups.admin.image();
         let interval = image.broker_values(&core.config().settings).number("remote.backup.interval.ms");
         let mut delay = Duration::from_millis(interval as u64);
         let is_ready = features::version(&image) >= Version::V3 && !core.has_stale_metadata();
+        if core.io().now() >= next_reminder && image.remote.pointers.values().any(|it| it.is_retention_paused) {
+            next_reminder = core.io().now() + REMINDER_INTERVAL;
+            tracing::warn!(
+                "the retention of restored topics is paused, so their records do not expire. Run `corelog remote \
+                 resume-retention`"
+            );
+        }
         drop(image);
         let error = if is_ready { backups.write_all().await.err() } else { None };
         let prune_error = backups.prune().await.err();
@@ -83,14 +101,43 @@ pub async fn run_backups(core: Core) {
         while core.io().now() < until {
             core.io().sleep_until(until.min(core.io().now() + METADATA_INTERVAL)).await;
             let has_changed = backups.image_offset != backups.admin.image().offset && !core.has_stale_metadata();
-            if has_changed && is_ready && last_error.is_none() && backups.write_metadata().await.is_err() {
+            if has_changed && is_ready && last_error.is_none() && backups.write_metadata(Rewrite::Never).await.is_err()
+            {
                 break;
             }
         }
     }
 }
 
+/// Saves the offsets of this broker's coordinators while a restore is unfinished. Returns the coordinator partitions
+/// that this broker has not saved, or `None` if the cluster has no coordinators.
+pub(super) async fn save_restored_offsets(core: &Core) -> Result<Option<BTreeSet<i32>>, ApiError> {
+    let mut backups = Backups::new(core, true);
+    backups.write_defaults(Rewrite::Never).await?;
+    let unsaved = backups.write_offsets().await?;
+    let image = core.image();
+    let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(None) };
+    let is_starting = |index: &i32| {
+        image.partition(topic.id, *index).is_some_and(|it| it.leader < 0 || it.leader == core.config().node_id)
+    };
+    if unsaved.iter().flatten().any(is_starting) {
+        // The client asks again at once.
+        core.io().sleep(Duration::from_millis(500)).await;
+    }
+    Ok(unsaved)
+}
+
 impl Backups {
+    fn new(core: &Core, is_for_restore: bool) -> Backups {
+        Backups {
+            admin: RemoteAdmin::new(core),
+            written: BTreeMap::new(),
+            is_for_restore,
+            image_offset: -1,
+            unpruned: BTreeSet::new(),
+        }
+    }
+
     /// The metadata comes last, because a restore takes it as a sign that the backup is complete. Once
     /// there is such a sign, offsets that cannot be saved no longer hold the metadata back.
     async fn write_all(&mut self) -> Result<(), ApiError> {
@@ -98,7 +145,7 @@ impl Backups {
         let offsets = self.write_offsets().await.map(drop);
         let directory = backup::metadata_directory(&self.admin.image().instance_id);
         if offsets.is_ok() || !self.admin.client.list(&directory, "").await?.0.is_empty() {
-            self.write_metadata().await?;
+            self.write_metadata(Rewrite::AtNewPosition).await?;
         }
         offsets
     }
@@ -118,56 +165,79 @@ impl Backups {
         result
     }
 
-    async fn write_metadata(&mut self) -> Result<(), ApiError> {
-        let (image, core) = (self.admin.image(), self.admin.core.clone());
-        let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
+    async fn write_defaults(&mut self, rewrite: Rewrite) -> Result<(), ApiError> {
+        let image = self.admin.image();
+        let core = self.admin.core.clone();
+        let directory = format!("{}/{}", backup::brokers_directory(&image.instance_id), core.config().node_id);
+        let contents = BrokerDefaults::of(&image, &core.config().settings);
+        self.write(directory, Dated { position: Position::of(&image), contents }, rewrite, false).await
+    }
+
+    async fn write_metadata(&mut self, rewrite: Rewrite) -> Result<(), ApiError> {
+        let image = self.admin.image();
+        let core = self.admin.core.clone();
         let directory = backup::metadata_directory(&image.instance_id);
-        if is_single_node || image.brokers.keys().find(|id| !image.is_fenced(**id)) == Some(&own) {
-            self.write(directory, 0, &SavedMetadata::of(&image, &YieldBudget::new(core.io())).await, false).await?;
+        let defaults = self.write_defaults(rewrite).await;
+        let lowest = image.brokers.keys().find(|id| !image.is_fenced(**id));
+        if core.config().cluster.is_none() || lowest == Some(&core.config().node_id) {
+            let contents = SavedMetadata::of(&image, &YieldBudget::new(core.io())).await;
+            self.write(directory, Dated { position: Position::of(&image), contents }, rewrite, false).await?;
         } else {
             self.written.remove(&directory);
         }
-        self.image_offset = image.offset;
-        Ok(())
+        defaults.map(|()| self.image_offset = image.offset)
     }
 
-    async fn write_offsets(&mut self) -> Result<(), ApiError> {
-        let (image, core) = (self.admin.image(), self.admin.core.clone());
-        let (own, is_single_node) = (core.config().node_id, core.config().cluster.is_none());
-        let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(()) };
+    /// Returns the coordinator partitions that this broker has not saved, or `None` if the cluster has none.
+    async fn write_offsets(&mut self) -> Result<Option<BTreeSet<i32>>, ApiError> {
+        let image = self.admin.image();
+        let own = self.admin.core.config().node_id;
+        let is_single_node = self.admin.core.config().cluster.is_none();
+        let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(None) };
+        let mut unsaved: BTreeSet<i32> = (0..).take(topic.partitions.len()).collect();
         let mut result = Ok(());
         for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, it)| is_single_node || it.leader == own) {
-            if let Some(offsets) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
+            if let Some(contents) = self.offsets(PartitionId { topic_id: topic.id, partition }).await? {
                 let directory = format!("{}/{partition}", backup::offsets_directory(&image.instance_id));
-                result = result.and(self.write(directory, state.leader_epoch, &offsets, offsets.is_empty()).await);
+                let is_empty = contents.is_empty();
+                let offsets = Dated { position: Position::of(&image), contents };
+                result =
+                    result.and(self.write(directory, offsets, Rewrite::InEpoch(state.leader_epoch), is_empty).await);
+                unsaved.remove(&partition);
             }
         }
-        result
+        result.map(|()| Some(unsaved))
     }
 
-    /// Writes `contents` unless this broker has already done so in the leader epoch `epoch`.
+    /// Writes `backup` if its contents have changed, or if `rewrite` requires it.
     async fn write(
         &mut self,
         directory: String,
-        epoch: i32,
-        contents: &impl Serialize,
+        backup: Dated<impl Serialize>,
+        rewrite: Rewrite,
         is_empty: bool,
     ) -> Result<(), ApiError> {
-        let sealed = Bytes::from(seal(contents));
-        let (_memory, version) = (self.admin.pool.reserve(2 * sealed.len()).await, (epoch, Checksum::of(&sealed)));
-        if self.written.get(&directory) != Some(&version) {
-            self.admin.check_owner().await?;
-            if backup::is_restoring(&self.admin.client, &self.admin.image().instance_id).await? {
-                return Err(invalid(
-                    "A restore has not finished. If it was interrupted, run `corelog remote restore` again.",
-                ));
-            }
-            // A failed write may take effect.
-            self.written.remove(&directory);
-            self.unpruned.insert(directory.clone());
-            backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
-            self.written.insert(directory, version);
+        let version = Dated { position: backup.position, contents: Checksum::of(&seal(&backup.contents)) };
+        let is_current = |(last_rewrite, last): &(Rewrite, Dated<Checksum>)| match rewrite {
+            Rewrite::InEpoch(_) => last.contents == version.contents && *last_rewrite == rewrite,
+            Rewrite::AtNewPosition => *last == version,
+            Rewrite::Never => last.contents == version.contents,
+        };
+        if self.written.get(&directory).is_some_and(is_current) {
+            return Ok(());
         }
+        let sealed = Bytes::from(seal(&backup));
+        let _memory = self.admin.pool.reserve(2 * sealed.len()).await;
+        self.admin.check_owner().await?;
+        let own = self.admin.image().instance_id.clone();
+        if !self.is_for_restore && Progress::load(&self.admin.client, &own).await?.is_unfinished() {
+            return Err(invalid("A restore has not finished. Run `corelog remote restore` again."));
+        }
+        // A failed write may take effect.
+        self.written.remove(&directory);
+        self.unpruned.insert(directory.clone());
+        backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
+        self.written.insert(directory, (rewrite, version));
         Ok(())
     }
 
@@ -197,7 +267,7 @@ impl Backups {
                     metadata: it.metadata.as_deref().unwrap_or_default().to_owned(),
                 };
                 let offsets = topic.partitions.iter().filter(|it| it.committed_offset >= 0).map(offset).collect();
-                if let Some(key) = self.admin.image().topic(&topic.name).map(|it| format!("{}/{}", it.name, it.id)) {
+                if let Some(key) = self.admin.image().topic(&topic.name).map(|it| it.id.to_string()) {
                     saved.entry(group.group_id.to_string()).or_default().insert(key, offsets);
                 }
             }

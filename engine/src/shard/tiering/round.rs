@@ -22,10 +22,12 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
-use crate::metadata::remote::{ObjectSummary, RemotePointer};
+use crate::metadata::remote::RemotePointer;
+use crate::remote::backup::{Dated, Position};
 use crate::remote::manifest::{Entry, FORMAT_VERSION, Manifest};
 use crate::remote::memory::MemoryPool;
 use crate::remote::names::{self, RoundId};
+use crate::remote::retention::{RetentionPolicy, as_unit};
 use crate::remote::writer::{RoundError, RoundOwner, RoundWriter};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
@@ -91,11 +93,6 @@ impl WrittenRound {
     }
 }
 
-fn as_unit(object: ObjectSummary) -> RetentionUnit {
-    let ObjectSummary { end, bytes, max_timestamp, received_s } = object;
-    RetentionUnit { bytes, received_ms: i64::from(received_s) * 1000, max_timestamp, end_offset: end }
-}
-
 fn manifest_name(id: PartitionId, pointer: &RemotePointer) -> Option<String> {
     (pointer.manifest_bytes > 0).then(|| RoundId { sequence: pointer.sequence, nonce: pointer.nonce }.manifest(id))
 }
@@ -128,7 +125,9 @@ impl Leadership {
     pub(super) fn is_retention_due(&self, now_ms: Option<i64>) -> bool {
         let (pointer, log) = (self.remote.pointer(self.id), self.log.borrow());
         let bytes = pointer.bytes + log.local_only_bytes();
-        log.has_remote_records() && log.total_retention().allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
+        !pointer.is_retention_paused
+            && log.has_remote_records()
+            && log.total_retention().allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
     }
 
     /// Returns true if no timestamp in the remote tier would keep retention from deleting its record.
@@ -150,7 +149,8 @@ impl Leadership {
             (left, start) = (left - object.bytes, object.to);
             yield_budget.spend(1).await;
         }
-        if start > pointer.start && self.remote.pointer(self.id).generation == pointer.generation {
+        let current = self.remote.pointer(self.id);
+        if start > pointer.start && current.generation == pointer.generation && !current.is_retention_paused {
             let raised = self.remote.raise_start(self.id, self.epoch, start, self.context.io.now() + RAISE_TIMEOUT);
             raised.await.map_err(|_| RoundError::Obsolete)?;
         }
@@ -208,6 +208,11 @@ impl Leadership {
             topic: topic.name.clone(),
             partitions: topic.partitions.len(),
             configs: topic.configs.clone(),
+            inherited: Some(Dated {
+                position: Position::of(&image),
+                contents: RetentionPolicy::inherited(&image.broker_values(&self.context.settings)),
+            }),
+            restored_by: None,
             leader_epoch: self.epoch,
             generation: pointer.generation,
             start,

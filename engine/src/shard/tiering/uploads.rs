@@ -229,6 +229,8 @@ impl Uploader {
                     };
                     format!("a replica is near --max-disk, and the records below offset {end} wait for {obstacle}")
                 }),
+                local_only_bytes: log.local_only_bytes(),
+                is_retention_paused: pointer.is_retention_paused,
                 is_frozen: pointer.is_frozen,
                 stall_reason: match pointer.is_frozen {
                     true => Some(FROZEN.to_owned()),
@@ -286,7 +288,8 @@ impl Uploader {
             // Deleting a local segment also deletes the objects below it, whose records may have later timestamps.
             let expiry_ms = now_ms.filter(|_| leadership.have_timestamps_expired(now_ms));
             let mut state = log.borrow_mut();
-            if let Some(start) = state.retention_start_offset(expiry_ms).filter(|start| *start > pointer.start) {
+            let start = state.retention_start_offset(expiry_ms).filter(|_| !pointer.is_retention_paused);
+            if let Some(start) = start.filter(|start| *start > pointer.start) {
                 self.remote.request(RemoteChange::Pointer(*id, *epoch, PointerChange::RaiseStart(start)));
             }
             if now_ms.is_some_and(|now_ms| state.request_roll_if_old(now_ms)) || state.needs_checkpoint() {

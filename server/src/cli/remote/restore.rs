@@ -1,228 +1,207 @@
-//! `corelog remote restore`. Every step skips work that is already done, so an interrupted restore can be run again.
+//! `corelog remote restore` and `corelog remote resume-retention`. The engine's [`procedure`] makes the decisions.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
-
-use engine::node::remote_admin::{
-    Backup, PreparedPartition, RemoteRequest, SavedOffset, SavedOffsets, SavedTopic, StoredPartitions,
-};
-use engine::protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
-use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+use engine::node::remote_admin::procedure::{self, Brokers, Preview, Report};
+use engine::node::remote_admin::{RemoteRequest, Resumption};
+use futures_lite::future::block_on;
+use indicatif::{HumanBytes, ProgressBar};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::admin::clock::Backoff;
-use crate::admin::{AdminClient, AdminResult, CoordinatorType, Target, check_error};
-use crate::cli::args::{ClientArgs, ask};
-use crate::cli::output::progress;
+use super::Survey;
+use crate::admin::{AdminClient, Target};
+use crate::cli::args::{ClientArgs, ConfirmArgs, ask};
+use crate::cli::outcome::{Failure, with_period};
+use crate::cli::output::{progress, table, timestamp};
 
-/// How long the group coordinators of a new cluster may take to start.
-const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
-const RETENTION_CONFIGS: [&str; 2] = ["retention.ms", "retention.bytes"];
-
-struct Restore {
+/// The new cluster, and the bar that shows the current phase.
+struct Connection {
     admin: AdminClient,
-    problems: Vec<String>,
+    bar: Option<(&'static str, ProgressBar)>,
 }
 
-/// Restores the cluster. Returns false if something could not be restored.
-pub(super) fn run(client: &ClientArgs, confirm: Option<String>) -> Result<bool, String> {
-    let mut restore = Restore { admin: client.connect()?, problems: Vec::new() };
-    let backup: Backup = restore.admin.remote(Target::Any, &RemoteRequest::FindBackup)?;
-    let (id, stored) = (&backup.cluster_id, restore.list_partitions()?);
-    client.say(&match backup.time_ms.map(|ms| UNIX_EPOCH + Duration::from_secs(ms.unsigned_abs() / 1000)) {
-        Some(time) => format!(
-            "Cluster {id} last changed its backup at {}, with {} topics.",
-            humantime::format_rfc3339(time),
-            backup.topics.len()
-        ),
-        None => format!("Cluster {id} has no backup, so only its tiered topics can be restored."),
-    });
-    client.say(&format!(
-        "The store has records of {} partitions. Records that were not uploaded are lost, and topics without tiered\n\
-         storage return empty. If the old cluster still runs, it can no longer use the store.",
-        stored.values().map(BTreeSet::len).sum::<usize>()
-    ));
+impl Connection {
+    fn clear_progress(&mut self) {
+        self.bar.take().into_iter().for_each(|(_, bar)| bar.finish_and_clear());
+    }
+}
+
+impl Brokers for Connection {
+    async fn call<T: DeserializeOwned>(&mut self, broker: Option<i32>, request: &RemoteRequest) -> Result<T, String> {
+        Ok(self.admin.remote(broker.map_or(Target::Any, Target::Broker), request)?)
+    }
+
+    fn show_progress(&mut self, phase: &'static str, done: usize, total: usize) {
+        if self.bar.as_ref().is_some_and(|(shown, _)| *shown != phase) {
+            self.clear_progress();
+        }
+        let (_, bar) = self.bar.get_or_insert_with(|| (phase, progress(phase, total as u64, "{percent}%")));
+        bar.set_position(done as u64);
+    }
+}
+
+/// Restores the cluster. Returns false if a part is not restored.
+pub(super) fn run(
+    client: &ClientArgs,
+    confirm: Option<String>,
+    is_dry_run: bool,
+    skips_failures: bool,
+) -> Result<bool, Failure> {
+    let mut connection = Connection { admin: client.connect()?, bar: None };
+    let preview = block_on(procedure::preview(&mut connection));
+    connection.clear_progress();
+    let preview = preview?;
+    if is_dry_run {
+        client.print(&preview, render_preview);
+        return Ok(preview.problems.is_empty());
+    }
+    client.say(&render_preview(&preview));
     let typed = confirm.unwrap_or_else(|| ask("Type the old cluster's id to continue:"));
-    if typed != *id {
-        return Err(format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed"));
-    }
-    restore.admin.remote::<()>(Target::Any, &RemoteRequest::TakeOver(id.clone()))?;
-    // The old cluster may have uploaded more until now.
-    let stored = restore.list_partitions()?;
-    let topics = restore.topics(&backup, stored)?;
-    let groups = restore.offsets(&backup)?;
-    // The ACLs come last, because they may not allow this client's other steps.
-    restore.admin.remote::<()>(Target::Any, &RemoteRequest::RestoreAcls(id.clone()))?;
-    client.print(&json!({ "topics": topics, "groups": groups, "problems": restore.problems }), |_| {
-        let summary = format!(
-            "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
+    if !preview.is_confirmed_by(&typed) {
+        let id = &preview.cluster_id;
+        return Err(
+            format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed").into()
         );
-        [&[summary], &restore.problems[..]].concat().join("\n")
-    });
-    Ok(restore.problems.is_empty())
+    }
+    let report = block_on(procedure::restore(&mut connection, &preview.instance_id, skips_failures));
+    connection.clear_progress();
+    let report = report.map_err(|error| format!("{} Run the command again to continue", with_period(&error)))?;
+    client.print(&report, render_report);
+    Ok(report.problems.is_empty() && report.failures.is_empty())
 }
 
-impl Restore {
-    /// Returns the indexes of the partitions that have objects, by topic id.
-    fn list_partitions(&mut self) -> Result<BTreeMap<String, BTreeSet<i32>>, String> {
-        let (mut stored, mut next) = (BTreeMap::<_, BTreeSet<_>>::new(), Some(String::new()));
-        while let Some(after) = next {
-            let listed: StoredPartitions = self.admin.remote(Target::Any, &RemoteRequest::ListPartitions(after))?;
-            listed.partitions.into_iter().for_each(|(id, index)| stored.entry(id).or_default().extend([index]));
-            next = listed.next;
-        }
-        Ok(stored)
-    }
-
-    /// Creates the topics, and returns their number.
-    fn topics(&mut self, backup: &Backup, mut stored: BTreeMap<String, BTreeSet<i32>>) -> Result<usize, String> {
-        let saved: BTreeMap<_, _> = backup.topics.iter().map(|topic| (&topic.id, topic)).collect();
-        let skipped: BTreeSet<_> = backup.deleted_ids.iter().chain(&backup.existing_ids).collect();
-        // A topic that is newer than the backup comes first, because it may have replaced one of the same name.
-        let newer = stored.keys().filter(|id| !saved.contains_key(id));
-        let ids: Vec<String> = newer.chain(saved.keys().copied()).filter(|id| !skipped.contains(id)).cloned().collect();
-        let work = ids.iter().map(|id| 1 + stored.get(id).map_or(0, BTreeSet::len) as u64).sum();
-        let (bar, mut restored) = (progress("Restoring topics", work, "{percent}%"), 0);
-        for id in &ids {
-            let (mut topic, mut pointers) = (saved.get(id).copied().cloned(), Vec::new());
-            for index in stored.remove(id).unwrap_or_default() {
-                let prepared: PreparedPartition =
-                    self.admin.remote(Target::Any, &RemoteRequest::PreparePartition(id.clone(), index))?;
-                topic = merge(topic, prepared.topic);
-                let name = topic.as_ref().map_or(id, |topic| &topic.name);
-                self.problems.extend(prepared.problem.map(|problem| format!("Partition {name}-{index}: {problem}.")));
-                pointers.push((index, prepared.pointer, prepared.leader_epoch));
-                bar.inc(1);
-            }
-            bar.inc(1);
-            let Some(mut topic) = topic else { continue };
-            pointers.retain(|_| topic.is_tiered());
-            topic.partitions =
-                pointers.iter().map(|(index, ..)| *index as usize + 1).fold(topic.partitions, usize::max);
-            let (name, saved) = (topic.name.clone(), saved.get(id));
-            for key in RETENTION_CONFIGS {
-                if let Some((saved, value)) = saved.zip(topic.configs.get(key))
-                    && saved.configs.get(key) != Some(value)
-                {
-                    self.problems.push(format!(
-                        "Topic {name}: the backup and the manifests disagree on {key}, so it is set to {value}. Check it."
-                    ));
-                }
-            }
-            match self.admin.remote::<usize>(Target::Any, &RemoteRequest::RestoreTopic(topic, pointers)) {
-                Ok(replicas) => {
-                    restored += 1;
-                    if let Some(saved) = saved.filter(|saved| saved.replication_factor > replicas) {
-                        self.problems.push(format!(
-                            "Topic {name} has {replicas} of its {} replicas, because there are too few brokers. Reassign it \
-                             when all have started.",
-                            saved.replication_factor
-                        ));
-                    }
-                }
-                Err(error) => self.problems.push(format!("Topic {name} with the id {id} was not restored: {error}")),
-            }
-        }
-        bar.finish_and_clear();
-        Ok(restored)
-    }
-
-    /// Commits the saved offsets, and returns the number of groups.
-    fn offsets(&mut self, backup: &Backup) -> Result<usize, String> {
-        let (bar, mut groups) = (progress("Restoring offsets", backup.offset_partitions.len() as u64, "{percent}%"), 0);
-        for partition in bar.wrap_iter(backup.offset_partitions.iter()) {
-            let saved: SavedOffsets =
-                self.admin.remote(Target::Any, &RemoteRequest::ReadOffsets(backup.cluster_id.clone(), *partition))?;
-            for (group, topics) in &saved {
-                let mut backoff = Backoff::new(COORDINATOR_TIMEOUT);
-                while let Err(error) = self.commit(group, topics) {
-                    if !backoff.wait() {
-                        return Err(format!(
-                            "Cannot restore the offsets of the group {group}: {error} Run the command again"
-                        ));
-                    }
-                }
-                groups += 1;
-            }
-        }
-        bar.finish_and_clear();
-        Ok(groups)
-    }
-
-    /// Commits a group's offsets, unless the group already has some in this cluster.
-    fn commit(&self, group: &str, topics: &BTreeMap<String, Vec<SavedOffset>>) -> AdminResult<()> {
-        let coordinator = Target::Coordinator(CoordinatorType::Group, group);
-        let fetch = OffsetFetchRequest { group_id: group.into(), topics: None, ..Default::default() };
-        if self.admin.read(coordinator, &fetch, 7..=7, |response| {
-            check_error(response.error_code, None).map(|()| !response.topics.is_empty())
-        })? {
-            return Ok(());
-        }
-        let topics = topics.iter().map(|(name, offsets)| {
-            let partitions = offsets.iter().map(|saved| OffsetCommitRequestPartition {
-                partition_index: saved.partition,
-                committed_offset: saved.offset,
-                committed_metadata: Some(saved.metadata.as_str().into()),
-                ..Default::default()
-            });
-            OffsetCommitRequestTopic {
-                name: name.as_str().into(),
-                partitions: partitions.collect(),
-                ..Default::default()
-            }
+fn render_preview(preview: &Preview) -> String {
+    let Preview { cluster_id, instance_id, groups, settings, acls, .. } = preview;
+    let cluster = match cluster_id == instance_id {
+        true => format!("Cluster {cluster_id}"),
+        false => format!("Cluster {cluster_id} (instance id {instance_id})"),
+    };
+    let mut lines = vec![match preview.backup_time_ms {
+        Some(ms) => format!("{cluster} last changed its backup at {}.", timestamp(ms)),
+        None => format!("{cluster} has no backup, so only its tiered topics can be restored."),
+    }];
+    if !preview.topics.is_empty() {
+        let rows = preview.topics.iter().map(|topic| {
+            [
+                topic.name.clone(),
+                topic.partitions.to_string(),
+                topic.records.to_string(),
+                HumanBytes(topic.bytes).to_string(),
+                topic.retention.to_string(),
+                topic.expired.to_string(),
+            ]
         });
-        let commit = OffsetCommitRequest { group_id: group.into(), topics: topics.collect(), ..Default::default() };
-        self.admin.change(coordinator, &commit, 8..=8, |response| {
-            response
-                .topics
-                .iter()
-                .flat_map(|topic| &topic.partitions)
-                .try_for_each(|it| check_error(it.error_code, None))
-        })
+        let head = ["TOPIC", "PARTITIONS", "RECORDS", "SIZE", "RETENTION", "PAST RETENTION"];
+        lines.push(format!("\n{}\n", table(head, rows)));
     }
+    for topic in preview.topics.iter().filter(|topic| !topic.added_configs.is_empty()) {
+        let configs: Vec<_> = topic.added_configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        lines.push(format!(
+            "Topic {} gets {}, because it could inherit a shorter retention here than in the old cluster.",
+            topic.name,
+            configs.join(" and ")
+        ));
+    }
+    lines.extend_from_slice(&preview.problems);
+    lines.push(format!(
+        "The backup has the offsets of {groups} groups. {settings} configs and quotas and {acls} ACLs will be \
+         restored.\n\
+         Records that were not uploaded are lost, and topics without tiered storage return empty. No restored record\n\
+         expires until you resume the retention. If the old cluster still runs, it can no longer use the store."
+    ));
+    lines.join("\n")
 }
 
-/// Combines the description of a topic so far with that in one more manifest. Either may be the newer one, so the
-/// longer retention wins.
-fn merge(known: Option<SavedTopic>, of_manifest: Option<SavedTopic>) -> Option<SavedTopic> {
-    let (Some(known), Some(other)) = (&known, &of_manifest) else { return known.or(of_manifest) };
-    let mut configs = if known.is_tiered() { &known.configs } else { &other.configs }.clone();
-    for key in RETENTION_CONFIGS.into_iter().filter(|key| known.configs.get(*key) != other.configs.get(*key)) {
-        // A missing config stands for the broker's, which may be unlimited.
-        let limit = |topic: &SavedTopic| topic.configs.get(key)?.parse::<u64>().ok();
-        let longer = limit(known).zip(limit(other)).map_or("-1".to_owned(), |(one, two)| one.max(two).to_string());
-        configs.insert(key.to_owned(), longer);
-        // Without uploads, the local retention must equal the total.
-        if configs.get("remote.log.copy.disable").is_some_and(|it| it.eq_ignore_ascii_case("true")) {
-            configs.remove(&format!("local.{key}"));
-        }
+fn render_report(report: &Report) -> String {
+    let Report { topics, groups, paused_topics, .. } = report;
+    let mut lines = vec![format!(
+        "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
+    )];
+    if *paused_topics > 0 {
+        lines.push(format!(
+            "The retention of {paused_topics} topics is paused. Check it, and then run `corelog remote \
+             resume-retention`."
+        ));
     }
-    Some(SavedTopic { partitions: known.partitions.max(other.partitions), configs, ..known.clone() })
+    lines.extend(report.problems.iter().chain(&report.failures).map(|text| with_period(text)));
+    if !report.is_finished {
+        lines.push(
+            "The restore is not finished, so this cluster writes no backups. Remove the causes and run the command\n\
+             again. To do without the rest, add --skip-failed."
+                .to_owned(),
+        );
+    }
+    lines.join("\n")
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The partitions of one topic whose retention is paused.
+#[derive(Serialize)]
+struct PausedTopic {
+    topic: String,
+    partitions: Vec<i32>,
+    /// The retention on each leader, without duplicates.
+    retention: Vec<String>,
+    /// The number of uploaded records that the retention deletes at once.
+    expired: u64,
+}
 
-    #[test]
-    fn the_longer_retention_is_restored() {
-        let topic = |retention: Option<&str>| {
-            let configs =
-                [("remote.storage.enable", "true")].into_iter().chain(retention.map(|it| ("retention.ms", it)));
-            let configs = configs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            Some(SavedTopic { name: "t".into(), id: String::new(), partitions: 1, replication_factor: 1, configs })
-        };
-        let cases = [
-            (Some("9"), Some("15"), Some("15")),
-            (Some("9"), Some("-1"), Some("-1")),
-            (Some("9"), None, Some("-1")),
-            (None, None, None),
-        ];
-        for (one, two, expected) in cases {
-            assert_eq!(merge(topic(one), topic(two)), topic(expected));
-            assert_eq!(merge(topic(two), topic(one)), topic(expected));
+/// Resumes the retention of restored topics. Returns false if a partition could not be reached.
+pub(super) fn resume_retention(
+    mut survey: Survey<'_>,
+    topic: Option<&str>,
+    confirm: ConfirmArgs,
+) -> Result<bool, Failure> {
+    survey.select(topic)?;
+    survey.partitions.retain(|it| it.tier.is_retention_paused);
+    let bar = progress("Checking retention", survey.partitions.len() as u64, "{percent}%");
+    let mut topics = Vec::new();
+    let mut failures = Vec::new();
+    for partitions in survey.partitions.chunk_by(|one, two| one.tier.topic == two.tier.topic) {
+        let topic = partitions[0].tier.topic.clone();
+        let mut paused = PausedTopic { topic, partitions: Vec::new(), retention: Vec::new(), expired: 0 };
+        for partition in partitions {
+            bar.inc(1);
+            let tier = &partition.tier;
+            let request = RemoteRequest::PlanResumption(tier.topic.clone(), tier.partition, tier.local_only_bytes);
+            match survey.admin.remote::<Resumption>(Target::Broker(partition.leader), &request) {
+                Ok(resumption) => {
+                    paused.partitions.push(tier.partition);
+                    paused.retention.push(resumption.retention.to_string());
+                    paused.expired += resumption.expired;
+                }
+                Err(error) => failures.push(format!("The retention of {} stays paused: {error}", partition.name())),
+            }
+        }
+        paused.retention.sort();
+        paused.retention.dedup();
+        topics.extend(Some(paused).filter(|it| !it.partitions.is_empty()));
+    }
+    bar.finish_and_clear();
+    let client = survey.client;
+    let expired: u64 = topics.iter().map(|topic| topic.expired).sum();
+    let row = |it: &PausedTopic| {
+        [it.topic.clone(), it.partitions.len().to_string(), it.retention.join(" or "), it.expired.to_string()]
+    };
+    if !topics.is_empty() {
+        client.say(&table(["TOPIC", "PARTITIONS", "RETENTION", "PAST RETENTION"], topics.iter().map(row)));
+    }
+    let question = format!(
+        "Resume the retention of {} topics? This deletes {expired} uploaded records at once. To keep them, first raise \
+         the retention with `corelog topic alter`.",
+        topics.len()
+    );
+    let resumes = !topics.is_empty() && confirm.confirm(&question)?;
+    for paused in topics.iter().filter(|_| resumes) {
+        let request = RemoteRequest::ResumeRetention(paused.topic.clone(), paused.partitions.clone());
+        if let Err(error) = survey.admin.remote::<()>(Target::Any, &request) {
+            failures.push(format!("The retention of {} may still be paused: {error}", paused.topic));
         }
     }
+    client.print(&json!({ "topics": topics, "resumed": resumes, "failures": failures }), |_| match () {
+        () if !failures.is_empty() => failures.join("\n"),
+        () if topics.is_empty() => "No retention is paused.".to_owned(),
+        () if resumes => format!("Resumed the retention of {} topics. {expired} records expire now.", topics.len()),
+        () => format!("{expired} records would expire now. Nothing was changed."),
+    });
+    Ok(failures.is_empty() && survey.problems.is_empty())
 }

@@ -2,6 +2,7 @@
 //!
 //! Every uploaded segment is evicted at once, so consumers and the final checks read nearly all records from the store.
 
+pub(crate) mod restore;
 pub(crate) mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet};

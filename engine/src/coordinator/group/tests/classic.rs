@@ -359,6 +359,16 @@ fn commits_are_fenced_by_generation() {
 }
 
 #[test]
+fn a_group_with_members_gets_only_the_saved_offsets_that_it_does_not_have() {
+    let mut harness = Harness::new();
+    harness.stable_pair();
+    for offset in [5, 6] {
+        harness.call(GroupRequest::RestoreOffsets(commit_request("g", -1, "", offset)));
+        assert_eq!(harness.committed("g"), (5, ErrorCode::None));
+    }
+}
+
+#[test]
 fn metadata_limit_counts_utf16_units() {
     let mut harness = Harness::new();
     // A character outside the Basic Multilingual Plane takes two UTF-16 code units.

@@ -1,0 +1,171 @@
+//! Restores the committed offsets of groups (TS26).
+//!
+//! The unit of work is one group's offsets in one topic. The coordinator stores only offsets that the group does not
+//! have, so a newer commit always wins. A finished unit is recorded in the store, so a repetition does not bring back
+//! offsets that the operator has deleted since.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::super::{RemoteAdmin, stopping};
+use super::{check_cluster_id, image_at};
+use crate::coordinator::group::{GroupReply, GroupRequest};
+use crate::coordinator::{CoordinatorKind, Reply, Request};
+use crate::io::YieldBudget;
+use crate::metadata::MetadataImage;
+use crate::metadata::image::Topic;
+use crate::node::coordinators;
+use crate::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::remote::backup::{self, BrokerDefaults, SavedOffset, SavedOffsets};
+use crate::remote::manifest::seal;
+
+const MAX_UNITS_PER_STEP: usize = 256;
+/// How long a step that has achieved nothing waits before it responds.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A group id and a topic id.
+type Unit = (String, String);
+
+/// The request to commit some of the offsets that one coordinator partition of the old cluster has saved.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OffsetsStep {
+    pub(super) instance_id: String,
+    pub(super) partition: i32,
+    /// The offset of metadata that has all restored topics.
+    pub(super) metadata_offset: i64,
+    /// How long the old cluster kept the offsets of an empty group, or 0 if that is unknown.
+    pub(super) retention_ms: i64,
+    /// The ids of the topics that are not wholly restored.
+    pub(super) skipped_topics: BTreeSet<String>,
+    /// The groups that have been refused in an earlier step.
+    pub(super) skipped_groups: BTreeSet<String>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct OffsetsOutcome {
+    /// The groups whose offsets this step has restored.
+    pub restored: BTreeSet<String>,
+    /// The groups that the coordinator has refused for good, each with the reason.
+    pub refused: Vec<(String, String)>,
+    /// The broker for the next step, and a group that waits for it. `None` if no offsets are left.
+    pub next: Option<(i32, String)>,
+}
+
+pub(super) async fn read(admin: &RemoteAdmin, instance_id: &str, partition: i32) -> Result<SavedOffsets, ApiError> {
+    check_cluster_id(admin, instance_id)?;
+    let directory = format!("{}/{partition}", backup::offsets_directory(instance_id));
+    Ok(backup::read(&admin.client, &directory).await?.unwrap_or_default().1.contents)
+}
+
+async fn finished_units(admin: &RemoteAdmin, directory: &str) -> Result<BTreeSet<Unit>, ApiError> {
+    let mut units = BTreeSet::new();
+    for name in admin.client.list_all(directory).await? {
+        match admin.client.get_sealed::<Vec<Unit>>(&name).await {
+            Ok(finished) => units.extend(finished),
+            // The write was interrupted, and so was its step.
+            Err(error) if error.kind.is_object_lost() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(units)
+}
+
+/// Lowers each offset to the end of the restored records. Later offsets are assigned again, to other records.
+fn commit_of(image: &MetadataImage, topic: &Topic, offsets: &[SavedOffset]) -> OffsetCommitRequestTopic<'static> {
+    let existing = offsets.iter().filter(|saved| image.has_partition(topic.id, saved.partition));
+    let partitions = existing.map(|saved| OffsetCommitRequestPartition {
+        partition_index: saved.partition,
+        committed_offset: saved.offset.min(image.remote.pointer(topic.id, saved.partition).restored_end),
+        committed_metadata: Some(saved.metadata.clone().into()),
+        ..Default::default()
+    });
+    OffsetCommitRequestTopic { name: topic.name.clone().into(), topic_id: topic.id, partitions: partitions.collect() }
+}
+
+/// Returns the first error code in a coordinator's reply, or 0.
+fn first_error(reply: Reply) -> i16 {
+    match reply {
+        Reply::Group(GroupReply::Commit(response)) => {
+            let mut codes = response.topics.iter().flat_map(|topic| &topic.partitions).map(|it| it.error_code);
+            codes.find(|code| *code != 0).unwrap_or(0)
+        }
+        Reply::Rejected(error) => error.code(),
+        _ => ErrorCode::CoordinatorNotAvailable.code(),
+    }
+}
+
+/// Explains an error that a repetition would not remove.
+fn refusal(code: i16) -> Option<&'static str> {
+    let reasons = [
+        (ErrorCode::GroupIdNotFound, "a share group has its name. Delete that group"),
+        (ErrorCode::OffsetMetadataTooLarge, "their metadata is too long. Raise offset.metadata.max.bytes"),
+        (ErrorCode::InvalidCommitOffsetSize, "they are too large for __consumer_offsets. Raise its max.message.bytes"),
+    ];
+    reasons.into_iter().find(|(error, _)| error.code() == code).map(|(_, reason)| reason)
+}
+
+/// Commits offsets of the groups that this broker coordinates, and names a broker that has more to do.
+pub(super) async fn restore(admin: &RemoteAdmin, step: OffsetsStep) -> Result<OffsetsOutcome, ApiError> {
+    let core = &admin.core;
+    let own = core.config().node_id;
+    let saved = read(admin, &step.instance_id, step.partition).await?;
+    let directory = backup::restored_offsets_directory(&admin.image().instance_id, step.partition);
+    let finished = finished_units(admin, &directory).await?;
+    if !saved.is_empty() {
+        // After a failure, the groups have no coordinator, and so wait for a later step.
+        coordinators::ensure_topic(core, CoordinatorKind::Group).await.map_err(|_| stopping())?.ok();
+    }
+    let image = image_at(admin, step.metadata_offset).await?;
+    let own_retention_ms = BrokerDefaults::of(&image, &core.config().settings).offsets_retention_ms;
+    let retention_time_ms = if step.retention_ms > own_retention_ms { step.retention_ms } else { -1 };
+    let yield_budget = YieldBudget::new(core.io());
+    let mut outcome = OffsetsOutcome::default();
+    let mut sent = Vec::new();
+    for (group, topics) in saved.iter().filter(|(group, _)| !step.skipped_groups.contains(*group)) {
+        for (topic_id, offsets) in topics.iter().filter(|(id, _)| !step.skipped_topics.contains(*id)) {
+            yield_budget.spend(1).await;
+            let unit = (group.clone(), topic_id.clone());
+            let topic = topic_id.parse().ok().and_then(|id: Uuid| image.topics.get(&id));
+            let Some(topic) = topic.filter(|_| !finished.contains(&unit)) else { continue };
+            match coordinators::partition(core, CoordinatorKind::Group, group) {
+                Ok(id) if sent.len() < MAX_UNITS_PER_STEP => {
+                    let commit = OffsetCommitRequest {
+                        group_id: group.clone().into(),
+                        retention_time_ms,
+                        topics: vec![commit_of(&image, topic, offsets)],
+                        ..Default::default()
+                    };
+                    let request = Request::Group(GroupRequest::RestoreOffsets(commit));
+                    sent.push((unit, coordinators::send_to_partition(core, id, request)));
+                }
+                _ => {
+                    let coordinator = coordinators::leader(&image, CoordinatorKind::Group, group);
+                    outcome.next = Some((coordinator.unwrap_or(own), unit.0));
+                }
+            }
+        }
+    }
+    let mut restored = Vec::new();
+    for (unit, reply) in sent {
+        let code = first_error(reply.wait().await.map_err(|_| stopping())?);
+        match refusal(code) {
+            _ if code == 0 => restored.push(unit),
+            Some(reason) => outcome.refused.push((unit.0, reason.to_owned())),
+            None => outcome.next = outcome.next.or(Some((own, unit.0))),
+        }
+    }
+    if !restored.is_empty() {
+        let name = format!("{directory}/{:016x}", core.io().random_u64());
+        admin.client.put_verified(&name, &Bytes::from(seal(&restored))).await?;
+    } else if outcome.next.is_some() {
+        core.io().sleep(RETRY_DELAY).await;
+    }
+    outcome.restored = restored.into_iter().map(|(group, _)| group).collect();
+    Ok(outcome)
+}

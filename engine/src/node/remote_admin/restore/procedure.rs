@@ -1,0 +1,461 @@
+//! The order and the decisions of a restore (TS26). This code runs in the client, and does no I/O of its own.
+//!
+//! A failure that concerns one topic or group is reported, and the rest continues. The restore then stays unfinished,
+//! and a repetition does only the work that is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::offsets::{OffsetsOutcome, OffsetsStep, RETRY_DELAY};
+use super::{Backup, Configs, RestoreStep, StoredPartition, StoredPartitions};
+use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use crate::metadata::configs::topic_configs;
+use crate::metadata::remote::RemotePointer;
+use crate::node::remote_admin::RemoteRequest;
+use crate::remote::backup::{Dated, Position, SavedTopic};
+use crate::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
+
+/// The steps without progress after which a restore stops waiting for a group coordinator: about a minute.
+const MAX_IDLE_STEPS: u128 = 60_000 / RETRY_DELAY.as_millis();
+/// The number of times that the brokers are asked to save the restored offsets.
+const SAVE_ATTEMPTS: usize = 20;
+
+/// A client's connections to the new cluster.
+pub trait Brokers {
+    /// Sends `request` to a broker, or to any if `broker` is `None`. The request may be repeated.
+    fn call<T: DeserializeOwned>(
+        &mut self,
+        broker: Option<i32>,
+        request: &RemoteRequest,
+    ) -> impl Future<Output = Result<T, String>>;
+
+    /// Reports that `done` of the `total` parts of a `phase` are done.
+    fn show_progress(&mut self, _phase: &'static str, _done: usize, _total: usize) {}
+}
+
+/// The work that a restore would do now.
+#[derive(Debug, Serialize)]
+pub struct Preview {
+    /// The old cluster's id, as its clients saw it.
+    pub cluster_id: String,
+    /// The old cluster's instance id, which the names in the store have. It differs if the cluster id was chosen.
+    pub instance_id: String,
+    /// The time of the backup in milliseconds since the Unix epoch, or `None` if the cluster never wrote one.
+    pub backup_time_ms: Option<i64>,
+    /// The topics that are still to be restored.
+    pub topics: Vec<TopicPreview>,
+    /// The number of groups that have offsets in the backup.
+    pub groups: usize,
+    /// The number of cluster-wide configs, group configs and quotas that are still to be restored.
+    pub settings: usize,
+    /// The number of ACLs that are still to be restored.
+    pub acls: usize,
+    /// Descriptions of the data that cannot be restored as things are.
+    pub problems: Vec<String>,
+}
+
+/// A topic that a restore would bring back.
+#[derive(Debug, Serialize)]
+pub struct TopicPreview {
+    /// The topic's name.
+    pub name: String,
+    /// The number of partitions.
+    pub partitions: usize,
+    /// The number of offsets in the store.
+    pub records: u64,
+    /// The size of the objects that have these offsets.
+    pub bytes: u64,
+    /// The shortest retention that a broker of the new cluster will apply.
+    pub retention: RetentionPolicy,
+    /// The number of offsets that this retention would delete now.
+    pub expired: u64,
+    /// The configs that the restore sets, because the topic would otherwise inherit a shorter retention than before.
+    pub added_configs: BTreeMap<String, String>,
+}
+
+/// The outcome of a restore.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// The number of topics that this run has restored.
+    pub topics: usize,
+    /// The number of those topics whose retention is paused.
+    pub paused_topics: usize,
+    /// The number of groups whose offsets this run has restored.
+    pub groups: usize,
+    /// Descriptions of data that is restored with a defect, which a repetition does not repair.
+    pub problems: Vec<String>,
+    /// Descriptions of data that is not restored yet, each with its remedy.
+    pub failures: Vec<String>,
+    /// True if the new cluster writes backups of its own.
+    pub is_finished: bool,
+}
+
+impl Preview {
+    /// Returns true if `typed` names the old cluster.
+    pub fn is_confirmed_by(&self, typed: &str) -> bool {
+        typed == self.cluster_id || typed == self.instance_id
+    }
+}
+
+/// A topic that is still to be restored.
+struct TopicPlan {
+    topic: SavedTopic,
+    /// The position of the newest description of the topic.
+    position: Position,
+    /// By partition index, the pointer and the leader epoch in which its manifest was written.
+    pointers: BTreeMap<i32, (RemotePointer, i32)>,
+    retention: RetentionPolicy,
+    added_configs: Configs,
+    problems: Vec<String>,
+}
+
+#[derive(Default)]
+struct Plan {
+    topics: Vec<TopicPlan>,
+    /// The ids of the topics that were deleted and created again after their last description.
+    replaced: Vec<String>,
+    /// By topic id, the reason why a topic cannot be restored.
+    failures: BTreeMap<String, String>,
+    problems: Vec<String>,
+}
+
+async fn call<T: DeserializeOwned>(brokers: &mut impl Brokers, step: RestoreStep) -> Result<T, String> {
+    brokers.call(None, &RemoteRequest::Restore(step)).await
+}
+
+/// Fails if the cluster or the whole store is unavailable. Otherwise an error has concerned only some data.
+async fn check_available(brokers: &mut impl Brokers) -> Result<(), String> {
+    call::<StoredPartitions>(brokers, RestoreStep::ListPartitions("topics/~".to_owned())).await.map(drop)
+}
+
+fn not_restored(name: &str, reason: &str) -> String {
+    format!("Topic {name} is not restored: {}.", reason.trim_end_matches('.'))
+}
+
+/// Describes the restore, and changes nothing.
+///
+/// # Errors
+/// A message for the operator if the cluster or the store is unavailable, or if the store has no other cluster.
+pub async fn preview(brokers: &mut impl Brokers) -> Result<Preview, String> {
+    let backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
+    let plan = plan(brokers, &backup, RestoreStep::Inspect).await?;
+    let mut problems: Vec<String> = plan.problems.into_iter().chain(plan.failures.into_values()).collect();
+    let mut topics = Vec::new();
+    let total = plan.topics.len();
+    for (done, planned) in plan.topics.into_iter().enumerate() {
+        brokers.show_progress("Checking retention", done, total);
+        let TopicPlan { topic, retention, added_configs, .. } = planned;
+        let mut preview = TopicPreview {
+            name: topic.name,
+            partitions: topic.partitions,
+            records: 0,
+            bytes: 0,
+            retention,
+            expired: 0,
+            added_configs,
+        };
+        for (index, (pointer, _)) in planned.pointers.into_iter().filter(|(_, (pointer, _))| pointer.has_records()) {
+            preview.records = preview.records.saturating_add(pointer.end.abs_diff(pointer.start));
+            preview.bytes = preview.bytes.saturating_add(pointer.bytes);
+            let oldest = as_unit(pointer.oldest);
+            if retention.limits().allows_deleting(&oldest, pointer.bytes.max(oldest.bytes), Some(backup.now_ms)) {
+                let expired = call(brokers, RestoreStep::CountExpired(topic.id.clone(), index, retention)).await?;
+                preview.expired = preview.expired.saturating_add(expired);
+            }
+        }
+        problems.extend(planned.problems);
+        topics.push(preview);
+    }
+    topics.sort_by(|one, two| one.name.cmp(&two.name));
+    let mut groups = 0;
+    for partition in &backup.offset_partitions {
+        match call::<usize>(brokers, RestoreStep::CountGroups(backup.instance_id.clone(), *partition)).await {
+            Ok(count) => groups += count,
+            Err(error) => {
+                check_available(brokers).await?;
+                problems.push(format!("The offsets of some groups cannot be read: {error}"));
+            }
+        }
+    }
+    let Backup { cluster_id, instance_id, time_ms, settings, acls, .. } = backup;
+    Ok(Preview { cluster_id, instance_id, backup_time_ms: time_ms, topics, groups, settings, acls, problems })
+}
+
+/// Restores the cluster with the given instance id. With `skips_failures`, the restore finishes although some data is
+/// not restored.
+///
+/// # Errors
+/// A message for the operator if the cluster or the store is unavailable. The restore can then be repeated.
+pub async fn restore(brokers: &mut impl Brokers, instance_id: &str, skips_failures: bool) -> Result<Report, String> {
+    let taken_over: i64 = call(brokers, RestoreStep::TakeOver(instance_id.to_owned())).await?;
+    // The old cluster may have written more until now.
+    let mut backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
+    backup.metadata_offset = backup.metadata_offset.max(taken_over);
+    let mut plan = plan(brokers, &backup, RestoreStep::Prepare).await?;
+    for id in plan.replaced {
+        call::<()>(brokers, RestoreStep::MarkReplaced(id)).await?;
+    }
+    let mut report = Report { problems: plan.problems, ..Report::default() };
+    for (done, planned) in plan.topics.iter().enumerate() {
+        brokers.show_progress("Restoring topics", done, plan.topics.len());
+        if let Err(error) = create_topic(brokers, &mut backup, planned, &mut report).await {
+            check_available(brokers).await?;
+            plan.failures.insert(planned.topic.id.clone(), not_restored(&planned.topic.name, &error));
+        }
+    }
+    report.failures.extend(plan.failures.values().cloned());
+    restore_offsets(brokers, &backup, plan.failures.into_keys().collect(), &mut report).await?;
+    let finishes = !backup.is_finished && (report.failures.is_empty() || skips_failures);
+    if finishes && let Err(error) = save_offsets(brokers, instance_id).await {
+        report.failures.push(format!("The restored offsets are not saved in the store: {error}"));
+    }
+    report.is_finished = backup.is_finished || report.failures.is_empty() || skips_failures;
+    // The ACLs come last, because they may not allow this client's other steps.
+    call::<()>(brokers, RestoreStep::Finish(instance_id.to_owned(), report.is_finished)).await?;
+    Ok(report)
+}
+
+/// Returns the indexes of the partitions that have objects, by topic id.
+async fn list_partitions(brokers: &mut impl Brokers) -> Result<BTreeMap<String, BTreeSet<i32>>, String> {
+    let mut stored = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let listed: StoredPartitions = call(brokers, RestoreStep::ListPartitions(after)).await?;
+        listed.partitions.into_iter().for_each(|(id, index)| stored.entry(id).or_default().extend([index]));
+        next = listed.next;
+    }
+    Ok(stored)
+}
+
+/// Returns the shortest retention that a topic can inherit in the new cluster.
+async fn shortest_inherited(brokers: &mut impl Brokers, backup: &Backup) -> RetentionPolicy {
+    let request =
+        RemoteRequest::Restore(RestoreStep::Inherited(backup.cluster_configs.clone(), backup.metadata_offset));
+    let mut policies = Vec::new();
+    for (broker, is_fenced) in &backup.brokers {
+        let policy = if *is_fenced { None } else { brokers.call(Some(*broker), &request).await.ok() };
+        policies.push(policy.unwrap_or(RetentionPolicy::SHORTEST));
+    }
+    policies.into_iter().reduce(RetentionPolicy::shortest).unwrap_or(RetentionPolicy::SHORTEST)
+}
+
+/// Finds the topics that are still to be restored. `read` is the step that describes a partition.
+async fn plan(
+    brokers: &mut impl Brokers,
+    backup: &Backup,
+    read: fn(String, i32) -> RestoreStep,
+) -> Result<Plan, String> {
+    let stored = list_partitions(brokers).await?;
+    let inherited = shortest_inherited(brokers, backup).await;
+    let saved: BTreeMap<_, _> = backup.topics.contents.iter().map(|topic| (&topic.id, topic)).collect();
+    let ids: BTreeSet<&String> = stored.keys().chain(saved.keys().copied()).collect();
+    let total = stored.values().map(BTreeSet::len).sum();
+    let mut done = 0;
+    let mut plan = Plan::default();
+    'topics: for id in ids.into_iter().filter(|id| !backup.deleted_ids.contains(*id)) {
+        let saved = saved.get(id).copied();
+        let name = saved.map_or(id, |topic| &topic.name);
+        let existing = backup.existing.get(id).map_or(0, |(_, partitions)| *partitions);
+        let mut partitions = BTreeMap::new();
+        for index in stored.get(id).into_iter().flatten().filter(|index| **index as usize >= existing) {
+            brokers.show_progress("Reading manifests", done, total);
+            done += 1;
+            match call::<StoredPartition>(brokers, read(id.clone(), *index)).await {
+                Ok(partition) => partitions.insert(*index, partition),
+                Err(error) => {
+                    check_available(brokers).await?;
+                    plan.failures.insert(id.clone(), not_restored(name, &error));
+                    continue 'topics;
+                }
+            };
+        }
+        let is_lost = partitions.values().any(|partition| partition.problem.is_some());
+        match plan_topic(backup, saved, partitions, inherited) {
+            Ok(Some(planned)) if planned.topic.partitions > existing => plan.topics.push(planned),
+            Ok(None) if is_lost => plan.problems.push(not_restored(id, "its manifests are lost; its objects are kept")),
+            Ok(_) => {}
+            Err(error) => drop(plan.failures.insert(id.clone(), not_restored(name, &error))),
+        }
+    }
+    resolve_names(backup, &mut plan);
+    Ok(plan)
+}
+
+/// Combines the backup's description of a topic with those in its manifests. Returns `None` if there is no description.
+///
+/// The newest description has the topic's configs. `new` is the retention that the topic will inherit.
+fn plan_topic(
+    backup: &Backup,
+    saved: Option<&SavedTopic>,
+    partitions: BTreeMap<i32, StoredPartition>,
+    new: RetentionPolicy,
+) -> Result<Option<TopicPlan>, String> {
+    let of_manifests = partitions.values().filter_map(|partition| {
+        Some((partition.inherited.as_ref().map(|it| it.position).unwrap_or_default(), partition.topic.as_ref()?))
+    });
+    let descriptions = of_manifests.chain(saved.map(|topic| (backup.topics.position, topic)));
+    let Some((position, newest)) = descriptions.clone().max_by_key(|(position, _)| *position) else { return Ok(None) };
+    topic_configs::check_each(&newest.configs)?;
+    let counts = descriptions.map(|(_, topic)| topic.partitions);
+    let mut topic = SavedTopic {
+        partitions: counts.chain(partitions.keys().map(|index| *index as usize + 1)).fold(0, usize::max),
+        replication_factor: saved.unwrap_or(newest).replication_factor,
+        ..newest.clone()
+    };
+    // A manifest that is older than every broker's backup may have a default that has been changed since.
+    let is_current = |it: &&Dated<RetentionPolicy>| backup.defaults.as_ref().is_none_or(|of| it.position > of.position);
+    let old = partitions.values().filter_map(|it| it.inherited.as_ref()).filter(is_current).map(|it| it.contents);
+    let old = old.chain(backup.defaults.as_ref().map(|it| it.contents.retention)).reduce(RetentionPolicy::longest);
+    let mut added_configs = old.map(|old| preserving_configs(&topic.configs, old, new)).unwrap_or_default();
+    if planted!(RestoreInheritsRetention) {
+        added_configs.clear();
+    }
+    topic.configs.extend(added_configs.clone());
+    let mut retention = new.overridden_by(&topic.configs);
+    retention.compacts &= !topic.is_tiered();
+    let mut pointers = BTreeMap::new();
+    let mut problems = Vec::new();
+    // If the operator has switched tiering off, the remaining objects were about to be deleted.
+    for (index, partition) in partitions.into_iter().filter(|_| topic.is_tiered()) {
+        pointers.insert(index, (partition.pointer, partition.leader_epoch));
+        problems.extend(partition.problem.map(|problem| format!("Partition {}-{index}: {problem}.", topic.name)));
+    }
+    Ok(Some(TopicPlan { topic, position, pointers, retention, added_configs, problems }))
+}
+
+/// Leaves one topic of each name in the plan, and none whose name this cluster uses.
+fn resolve_names(backup: &Backup, plan: &mut Plan) {
+    let existing: BTreeMap<_, _> = backup.existing.iter().map(|(id, (name, _))| (name, id)).collect();
+    let saved: BTreeSet<_> = backup.topics.contents.iter().map(|topic| &topic.id).collect();
+    let mut all = std::mem::take(&mut plan.topics);
+    all.sort_by(|one, two| one.topic.name.cmp(&two.topic.name).then(two.position.cmp(&one.position)));
+    let mut newest: Option<(String, Position)> = None;
+    let mut rest = Vec::new();
+    for planned in all {
+        // Only a topic of the same cluster proves a deletion. A later cluster may never have had the older topic.
+        let is_empty = planned.pointers.is_empty();
+        match newest.as_ref().filter(|(name, _)| *name == planned.topic.name) {
+            Some((_, position)) if position.restores == planned.position.restores || is_empty => {
+                plan.replaced.push(planned.topic.id);
+                continue;
+            }
+            Some(_) => {}
+            None => newest = Some((planned.topic.name.clone(), planned.position)),
+        }
+        rest.push(planned);
+    }
+    rest.sort_by_key(|planned| !saved.contains(&planned.topic.id));
+    let mut taken = BTreeSet::new();
+    for planned in rest {
+        let SavedTopic { name, id, .. } = &planned.topic;
+        if existing.get(name).is_some_and(|other| *other != id) || !taken.insert(name.clone()) {
+            let reason =
+                format!("another topic already exists with its name. Delete that with `corelog topic delete {name}`");
+            plan.failures.insert(id.clone(), not_restored(name, &reason));
+        } else {
+            plan.topics.push(planned);
+        }
+    }
+}
+
+/// Creates the partitions that the topic does not have yet, as many at a time as the controller accepts.
+async fn create_topic(
+    brokers: &mut impl Brokers,
+    backup: &mut Backup,
+    planned: &TopicPlan,
+    report: &mut Report,
+) -> Result<(), String> {
+    let topic = &planned.topic;
+    let mut created = backup.existing.get(&topic.id).map_or(0, |(_, partitions)| *partitions);
+    let mut replicas = topic.replication_factor;
+    while created < topic.partitions {
+        let partitions = topic.partitions.min(created + MAX_PARTITIONS_PER_REQUEST);
+        let pointers = planned.pointers.iter().filter(|(index, _)| (created..partitions).contains(&(**index as usize)));
+        let pointers = pointers.map(|(index, pointer)| (*index, *pointer)).collect();
+        let step = RestoreStep::Topic(SavedTopic { partitions, ..topic.clone() }, pointers);
+        let (factor, offset): (usize, i64) = call(brokers, step).await?;
+        backup.metadata_offset = backup.metadata_offset.max(offset);
+        replicas = factor;
+        created = partitions;
+    }
+    report.topics += 1;
+    report.paused_topics += usize::from(!planned.pointers.is_empty());
+    report.problems.extend_from_slice(&planned.problems);
+    if replicas < topic.replication_factor && backup.topics.contents.iter().any(|saved| saved.id == topic.id) {
+        report.problems.push(format!(
+            "Topic {0} has {replicas} of its {1} replicas, because there are too few brokers. When all have started, \
+             run `corelog topic alter {0} --replicas {1}`.",
+            topic.name, topic.replication_factor
+        ));
+    }
+    Ok(())
+}
+
+async fn restore_offsets(
+    brokers: &mut impl Brokers,
+    backup: &Backup,
+    skipped_topics: BTreeSet<String>,
+    report: &mut Report,
+) -> Result<(), String> {
+    let mut step = OffsetsStep {
+        instance_id: backup.instance_id.clone(),
+        partition: 0,
+        metadata_offset: backup.metadata_offset,
+        retention_ms: backup.defaults.as_ref().map_or(0, |it| it.contents.offsets_retention_ms),
+        skipped_topics,
+        skipped_groups: BTreeSet::new(),
+    };
+    let mut groups = BTreeSet::new();
+    let mut idle_steps = 0;
+    for (done, partition) in backup.offset_partitions.iter().enumerate() {
+        brokers.show_progress("Restoring offsets", done, backup.offset_partitions.len());
+        step.partition = *partition;
+        let mut broker = None;
+        let failure = loop {
+            let request = RemoteRequest::Restore(RestoreStep::Offsets(step.clone()));
+            let outcome: OffsetsOutcome = match brokers.call(broker, &request).await {
+                Ok(outcome) => outcome,
+                Err(error) => break check_available(brokers).await.map(|()| Some(error))?,
+            };
+            idle_steps = if outcome.restored.is_empty() { idle_steps + u128::from(outcome.next.is_some()) } else { 0 };
+            groups.extend(outcome.restored);
+            for (group, reason) in outcome.refused {
+                if step.skipped_groups.insert(group.clone()) {
+                    report.failures.push(format!("The offsets of group {group} are not restored: {reason}."));
+                }
+            }
+            let Some((next, group)) = outcome.next else { break None };
+            if idle_steps > MAX_IDLE_STEPS && broker.is_some() {
+                break Some(format!("The coordinator of group {group} does not accept them. Run `corelog explain`."));
+            }
+            broker = Some(next);
+        };
+        let describe = |reason| format!("The offsets of some groups are not restored: {reason}");
+        report.failures.extend(failure.map(describe));
+    }
+    report.groups = groups.len();
+    Ok(())
+}
+
+/// Has the brokers save all offsets, so that this cluster's first backup is as complete as the one that it replaces.
+async fn save_offsets(brokers: &mut impl Brokers, instance_id: &str) -> Result<(), String> {
+    let backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
+    if backup.instance_id != instance_id {
+        return Err("The store has changed meanwhile.".to_owned());
+    }
+    let request = RemoteRequest::Restore(RestoreStep::SaveOffsets(backup.metadata_offset));
+    let mut unsaved: Option<BTreeSet<i32>> = None;
+    for _ in 0..SAVE_ATTEMPTS {
+        for (broker, _) in backup.brokers.iter().filter(|(_, is_fenced)| !**is_fenced) {
+            // A broker that does not know the topic of the offsets yet says nothing about its partitions.
+            let Some(left) = brokers.call::<Option<BTreeSet<i32>>>(Some(*broker), &request).await? else { continue };
+            unsaved = Some(unsaved.map_or_else(|| left.clone(), |before| &before & &left));
+        }
+        if unsaved.as_ref().is_none_or(BTreeSet::is_empty) {
+            return Ok(());
+        }
+    }
+    Err("A group coordinator is not available. Run `corelog explain`.".to_owned())
+}

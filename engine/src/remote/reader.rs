@@ -239,9 +239,10 @@ impl RemoteReader {
     /// Starts the loads that reads of `positions` need, and waits for them. Each position is a partition, its pointer
     /// and an offset.
     ///
-    /// A load is awaited until `max_wait` after its start, so a store that hangs delays only one of a consumer's fetches.
-    /// A load that follows a failed one is not awaited, and one that follows a wasted one is awaited for longer. If the
-    /// cache is full, the wait ends as soon as one position can be read, because only a read makes space.
+    /// A load is awaited until `max_wait` after its start, so a store that hangs delays only one of a consumer's
+    /// fetches. A load that follows a failed one is not awaited, and one that follows a wasted one is awaited for
+    /// longer. If the cache is full, the wait ends as soon as one position can be read, because only a read makes
+    /// space.
     pub(crate) async fn prepare_reads(
         self: &Rc<Self>,
         positions: &[(PartitionId, RemotePointer, i64)],
@@ -410,8 +411,9 @@ impl RemoteReader {
         self.end_load(key);
     }
 
-    /// Records the failure of a load that started at `began`, and returns the time for the next. One damaged response at
-    /// the end of an outage must not count as a lost object, so the series starts again when the kind of failure changes.
+    /// Records the failure of a load that started at `began`, and returns the time for the next. One damaged response
+    /// at the end of an outage must not count as a lost object, so the series starts again when the kind of failure
+    /// changes.
     ///
     /// A series does not end with time, or a consumer that seldom fetches would never get an error.
     fn record_failure(&self, key: Key, began: Instant, error: StoreError) -> Instant {
@@ -539,8 +541,8 @@ impl RemoteReader {
         self.pool.limit() / MAX_BLOCKS
     }
 
-    /// Waits for memory, behind all earlier loads. Once `is_unwanted` holds, takes only the memory of finished blocks, or
-    /// returns `None`. The loads of a reader that has left thus do not hold up the others.
+    /// Waits for memory, behind all earlier loads. Once `is_unwanted` holds, takes only the memory of finished blocks,
+    /// or returns `None`. The loads of a reader that has left thus do not hold up the others.
     async fn reserve(&self, bytes: usize, is_unwanted: impl Fn() -> bool) -> Option<PoolMemory> {
         struct Waiting<'a>(&'a Cell<usize>);
         impl Drop for Waiting<'_> {

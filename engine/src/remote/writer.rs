@@ -1,8 +1,8 @@
 //! Writes the objects of one upload round, up to the manifest that the round then commits (TS7).
 //!
-//! A failed PUT is repeated a few times with the same name and bytes, and then fails the round. The round's buffers thus
-//! become free for other partitions. The caller deletes the objects that the new manifest has dropped once the commit has
-//! taken effect.
+//! A failed PUT is repeated a few times with the same name and bytes, and then fails the round. The round's buffers
+//! thus become free for other partitions. The caller deletes the objects that the new manifest has dropped once the
+//! commit has taken effect.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};

@@ -116,8 +116,9 @@ impl RemoteTier {
         let client = StoreClient::new(&context.io, store, context.rate_limiters.remote.clone(), move |error| {
             if events.claim_warning(NodeWarning::RemoteStore, io.now()) {
                 tracing::error!(
-                    "the remote store is not usable for a request ({error}); the work that needs it will be retried. Run \
-                     `corelog remote status`, and check --remote-store, the credentials, the policies and the network"
+                    "the remote store is not usable for a request ({error}); the work that needs it will be retried. \
+                     Run `corelog remote status`, and check --remote-store, the credentials, the policies and the \
+                     network"
                 );
             }
         });

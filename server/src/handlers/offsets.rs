@@ -64,8 +64,9 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             listed.push(ListedOffset::unknown(found.err().unwrap_or(ErrorCode::None)));
         }
     }
-    // A timestamp lookup decompresses one batch per partition, so limit how many run at once. A request that may wait for
-    // the remote store takes no permit, because other APIs need the permits too. Its shards still decompress in turn.
+    // A timestamp lookup decompresses one batch per partition, so limit how many run at once. A request that may wait
+    // for the remote store takes no permit, because other APIs need the permits too. Its shards still decompress in
+    // turn.
     let is_time = |timestamp: i64| timestamp >= 0 || timestamp == MAX_TIMESTAMP;
     let by_time =
         request.topics.iter().flat_map(|topic| &topic.partitions).any(|requested| is_time(requested.timestamp));

@@ -1,5 +1,5 @@
-//! What Fetch and ShareFetch have in common: the wait for evicted records, and the memory accounting for fetched records,
-//! from when they are read until the response is written.
+//! What Fetch and ShareFetch have in common: the wait for evicted records, and the memory accounting for fetched
+//! records, from when they are read until the response is written.
 //!
 //! Invariant: a read starts only after memory is reserved for the requested size, or at least for one batch of the
 //! default maximum size. A fetch that gets no memory waits its turn, and returns no records if it times out first.
@@ -11,8 +11,8 @@ use futures_lite::future;
 use crate::broker::Broker;
 use crate::request::RequestContext;
 
-/// Lets each shard in `positions` load the evicted records that a fetch of `partitions` partitions is about to read, and
-/// waits for the shards, which limit the time (tiered storage TS19). The fetch holds no records meanwhile.
+/// Lets each shard in `positions` load the evicted records that a fetch of `partitions` partitions is about to read,
+/// and waits for the shards, which limit the time (tiered storage TS19). The fetch holds no records meanwhile.
 pub async fn prepare_remote_reads(
     broker: &Broker,
     context: &RequestContext,

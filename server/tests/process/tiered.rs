@@ -378,6 +378,26 @@ fn verify_names_corrupt_and_missing_objects_and_claim_rewrites_the_marker() {
     assert_eq!(tiered.remote(&["status"]).0, 0);
 }
 
+#[test]
+fn status_reports_uploads_and_backups_that_the_store_refuses() {
+    let tiered = Tiered::new(78, 1);
+    // No object can be written below a file.
+    fs::write(tiered.store.join("topics"), "").expect("the store is writable");
+    tiered.produce(0..4);
+    let await_status = |expected: i32, text: &str| {
+        await_some(text, || Some(tiered.remote(&["status"])).filter(|it| it.0 == expected && it.1.contains(text)));
+    };
+    await_status(3, "is stalled: cannot");
+    fs::remove_file(tiered.store.join("topics")).expect("the file exists");
+    await_status(0, "STALLED");
+    await_some("the removal of the backups", || {
+        fs::remove_dir_all(tiered.store.join("backup")).ok();
+        fs::write(tiered.store.join("backup"), "").ok()
+    });
+    tiered.commit(1);
+    await_status(3, "the backups are out of date");
+}
+
 /// Every node returns with an older copy of its disk, so the store has commits that the metadata does not know.
 fn adopt_after_a_rollback(name: u8, nodes: u8) {
     let mut tiered = Tiered::new(name, nodes);

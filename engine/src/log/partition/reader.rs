@@ -634,8 +634,8 @@ pub(crate) struct TimedOffset {
     pub leader_epoch: i32,
 }
 
-/// Finds the first record below `end_offset` with a timestamp of at least `target`, using the indexes to skip segments and
-/// ranges that cannot match.
+/// Finds the first record below `end_offset` with a timestamp of at least `target`, using the indexes to skip segments
+/// and ranges that cannot match.
 ///
 /// If the record may be in a corrupt range, returns that range's offset with the requested timestamp. A fetch at that
 /// offset then reports the corruption.
@@ -702,8 +702,8 @@ fn search_start(log: &Log) -> i64 {
 
 /// Returns the greatest timestamp of the local records below `end_offset`, or `None` if there are none.
 ///
-/// The greatest timestamp of a segment or a checksum range counts only if all its records do. The ranges at the two ends
-/// are read if they may have a greater one. A corrupt range there is left out.
+/// The greatest timestamp of a segment or a checksum range counts only if all its records do. The ranges at the two
+/// ends are read if they may have a greater one. A corrupt range there is left out.
 pub(crate) async fn greatest_timestamp(
     io: &Io,
     log: &SharedLog,

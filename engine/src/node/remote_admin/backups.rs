@@ -150,7 +150,8 @@ impl Backups {
         offsets
     }
 
-    /// Deletes the oldest backups of the directories that have got a new one. Those that fail are left for the next call.
+    /// Deletes the oldest backups of the directories that have got a new one. Those that fail are left for the next
+    /// call.
     async fn prune(&mut self) -> Result<(), StoreError> {
         if !self.unpruned.is_empty() {
             self.admin.check_owner().await?;

@@ -177,8 +177,8 @@ impl Fetcher {
                 },
                 other => other.map(|_| None),
             };
-            // Neither search has covered the records that were evicted in the meantime, and the record with the greatest
-            // timestamp may have been deleted.
+            // Neither search has covered the records that were evicted in the meantime, and the record with the
+            // greatest timestamp may have been deleted.
             let is_target_deleted = timestamp == MAX_TIMESTAMP && log.borrow().earliest_offset() != start;
             if !log.borrow().is_remote(local_start) && !is_target_deleted {
                 return Ok(found);

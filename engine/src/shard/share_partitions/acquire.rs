@@ -23,8 +23,8 @@ const MAX_READ_ATTEMPTS: usize = 16;
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Shares {
-    /// Returns the offset that `group` reads next in each of the partitions `ids` in which it can acquire records. Loads
-    /// the share partitions that are not in memory, and waits briefly for them.
+    /// Returns the offset that `group` reads next in each of the partitions `ids` in which it can acquire records.
+    /// Loads the share partitions that are not in memory, and waits briefly for them.
     pub(in crate::shard) async fn next_offsets(
         self: &Rc<Self>,
         group: &str,

@@ -101,7 +101,8 @@ impl Shares {
             read_committed: false,
             allow_follower: false,
         };
-        // The end comes first, because records may arrive during a search, which can take as long as an outage of the store.
+        // The end comes first, because records may arrive during a search, which can take as long as an outage of the
+        // store.
         let end = self.fetcher.list_offset(&part(-1)).await;
         let mut listed = self.fetcher.list_offset(&part(timestamp)).await;
         while listed.error == ErrorCode::RequestTimedOut && !self.context.is_shutting_down() {

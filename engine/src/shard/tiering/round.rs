@@ -256,8 +256,8 @@ impl Leadership {
         Ok(())
     }
 
-    /// Returns the segments that are due for upload and not wholly uploaded (TS8). A segment that compaction has emptied
-    /// is left to the object of the next one.
+    /// Returns the segments that are due for upload and not wholly uploaded (TS8). A segment that compaction has
+    /// emptied is left to the object of the next one.
     fn segments_to_upload(&self) -> Vec<Segment> {
         let (log, mut bytes) = (self.log.borrow(), 0);
         let newest = log.uploadable_segments(self.context.io.wall_clock_ms()).find(|segment| segment.size > 0);
@@ -271,8 +271,8 @@ impl Leadership {
         waiting.take_while(fits).take(MAX_ROUND_OBJECTS).copied().collect()
     }
 
-    /// Writes the object from `from` to the end of `segment`, and returns it with the log state at its end. If compaction
-    /// has removed the last records, the object ends with an empty batch, which moves consumers to that end.
+    /// Writes the object from `from` to the end of `segment`, and returns it with the log state at its end. If
+    /// compaction has removed the last records, the object ends with an empty batch, which moves consumers to that end.
     async fn upload(
         &self,
         writer: &mut RoundWriter,
@@ -312,8 +312,8 @@ impl Leadership {
     /// Deletes the partition's objects that no commit can name any more (TS13). Freezes the partition instead if the
     /// store has a commit that the metadata has forgotten (TS25).
     ///
-    /// Calls `on_current` as soon as the metadata is known to be current. The argument is true if the store needs another
-    /// commit, because objects remain that only the next commit decides on or the manifest's start is outdated.
+    /// Calls `on_current` as soon as the metadata is known to be current. The argument is true if the store needs
+    /// another commit, because objects remain that only the next commit decides on or the manifest's start is outdated.
     pub(super) async fn sweep(&self, on_current: impl FnOnce(bool)) -> Result<(), RoundError> {
         let (id, remote, pointer) = (self.id, &self.remote, self.remote.pointer(self.id));
         remote.check_owner().await?;

@@ -4,7 +4,8 @@
 //! partitions that have other work. Each partition has at most one job at a time (TS7), and an idle one has none.
 //!
 //! A job is a sequence of steps, each of which fails and backs off by itself. No job waits for a failing store, and the
-//! jobs of stalled partitions have their own workers, so a failure delays neither other steps nor other partitions (TS28).
+//! jobs of stalled partitions have their own workers, so a failure delays neither other steps nor other partitions
+//! (TS28).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -428,7 +429,8 @@ impl Uploader {
         Ok(())
     }
 
-    /// Runs a round if one is needed, or continues the one that has failed. Returns the objects that the commit has dropped.
+    /// Runs a round if one is needed, or continues the one that has failed. Returns the objects that the commit has
+    /// dropped.
     async fn run_round(&self, leadership: &Leadership) -> Result<Vec<String>, RoundError> {
         let id = leadership.id;
         let needs_commit = self.update(id, |schedule| schedule.needs_commit) && leadership.log.borrow().is_tiered();

@@ -236,8 +236,10 @@ impl Backups {
         }
         // A failed write may take effect.
         self.written.remove(&directory);
-        self.unpruned.insert(directory.clone());
+        // Only a backup that has been read back may displace an older one.
+        self.unpruned.remove(&directory);
         backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
+        self.unpruned.insert(directory.clone());
         self.written.insert(directory, (rewrite, version));
         Ok(())
     }

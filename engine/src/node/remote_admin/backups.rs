@@ -14,12 +14,12 @@ use super::{RemoteAdmin, invalid, stopping};
 use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::{self, CoordinatorKind};
 use crate::io::YieldBudget;
-use crate::io::store::StoreError;
+use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
 use crate::metadata::features;
 use crate::node::Core;
-use crate::protocol::ApiError;
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
+use crate::protocol::{ApiError, ErrorCode};
 use crate::remote::backup::{
     self, BrokerDefaults, Dated, Position, Progress, SavedMetadata, SavedOffset, SavedOffsets,
 };
@@ -79,6 +79,8 @@ pub async fn run_backups(core: Core) {
             );
         }
         drop(image);
+        let wrong_store_errors = || core.io().stats().remote.errors[StoreErrorKind::WrongStore as usize].get();
+        let errors_before = wrong_store_errors();
         let error = if is_ready { backups.write_all().await.err() } else { None };
         let prune_error = backups.prune().await.err();
         if !is_ready || error.is_some() || prune_error.is_some() {
@@ -92,7 +94,10 @@ pub async fn run_backups(core: Core) {
             _ => {}
         }
         last_error = if is_ready { error } else { last_error };
-        let reason = match (last_error.as_ref().and_then(|error| error.message.as_deref()), prune_error) {
+        let store_error = last_error.as_ref().filter(|error| error.error == ErrorCode::KafkaStorageError);
+        let reason = match (store_error.and_then(|error| error.message.as_deref()), prune_error) {
+            // The status checks the owner itself, so it is right at once after a claim or a restore.
+            _ if wrong_store_errors() > errors_before => None,
             (Some(message), _) => Some(format!("the backups are out of date ({})", message.trim_end_matches('.'))),
             (None, error) => error.map(|error| format!("old backups remain ({error})")),
         };

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use crate::protocol::{DecodeError, ErrorCode, Uuid};
 use crate::stats::limits::Limit;
 use crate::version::Version;
+use group::baselines::NewBaselines;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
 use group::interval::AssignmentIntervals;
@@ -287,6 +288,9 @@ pub(crate) struct Step {
     /// The first log offset needed to reload the coordinator's state. The log before it may be deleted once `records`
     /// and all earlier records are durable.
     pub first_needed_offset: Option<i64>,
+    /// The baselines whose offsets the caller should report with [`GroupRequest::SetBaselines`], before it sends
+    /// `replies`.
+    pub new_baselines: Vec<NewBaselines>,
 }
 
 impl Step {

@@ -242,11 +242,11 @@ impl Offsets {
         topics.map(|(topic, partitions)| (topic.as_str(), partitions.keys().copied()))
     }
 
-    /// Returns the group's topics, each with its (partition, committed offset) pairs.
-    pub(crate) fn committed(&self, group: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = (i32, i64)>)> {
-        self.groups.get(group).into_iter().flatten().map(|(topic, partitions)| {
-            (topic.as_str(), partitions.iter().map(|(partition, stored)| (*partition, stored.committed.offset)))
-        })
+    /// Returns the topics in which the group has committed or pending offsets. A topic may be repeated.
+    pub(crate) fn topics_of<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a str> {
+        let producers = self.open.get(group).into_iter().flatten();
+        let pending = producers.filter_map(move |producer| self.pending.get(producer)?.get(group));
+        self.groups.get(group).into_iter().chain(pending).flat_map(BTreeMap::keys).map(String::as_str)
     }
 
     fn is_pending(&self, group: &str, topic: &str, partition: i32) -> bool {

@@ -87,6 +87,14 @@ pub enum ShareAction {
         /// With −1, a share partition that is already initialized is left unchanged.
         start_offset: i64,
     },
+    /// Like `Initialize`, unless the share partition has a start offset. A retried or delayed request may arrive after
+    /// members have started consuming, and must not reset their progress.
+    Create {
+        /// The state epoch to give the share partition.
+        state_epoch: i32,
+        /// The offset at which the share group starts, or −1 to let the partition leader choose.
+        start_offset: i64,
+    },
     /// Reads the share partition's state on behalf of the partition leader (ReadShareGroupState).
     Read {
         /// The leader epoch of the requesting broker.
@@ -124,7 +132,7 @@ pub struct ShareStateError(pub ErrorCode, pub &'static str);
 /// The share coordinator's reply about one share partition.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShareReply {
-    /// The result of `Initialize`, `Write` or `Delete`.
+    /// The result of `Initialize`, `Create`, `Write` or `Delete`.
     Done(Result<(), ShareStateError>),
     /// The result of `Read`.
     Read(Result<ShareRead, ShareStateError>),
@@ -263,6 +271,11 @@ impl ShareCoordinator {
         let ShareRequest { key, action } = request;
         let reply = match action {
             ShareAction::Initialize { state_epoch, start_offset } => {
+                ShareReply::Done(self.initialize(context, &mut step, &key, state_epoch, start_offset))
+            }
+            ShareAction::Create { state_epoch, start_offset } => {
+                let is_started = self.states.get(&key).is_some_and(|existing| existing.start_offset >= 0);
+                let start_offset = if is_started { i64::from(UNKNOWN) } else { start_offset };
                 ShareReply::Done(self.initialize(context, &mut step, &key, state_epoch, start_offset))
             }
             ShareAction::Read { leader_epoch } => ShareReply::Read(self.read(context, &mut step, &key, leader_epoch)),

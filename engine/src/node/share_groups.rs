@@ -3,13 +3,18 @@
 //! A share partition is initialized in three steps: the group coordinator records the intent, the share coordinator
 //! creates the state, and the group coordinator records the result. After a crash at any step, the next heartbeat
 //! resumes the process.
+//!
+//! The start offset follows from the group's [baseline](crate::coordinator::group::baselines), so a repetition chooses
+//! the same one. Only `earliest` and `by_duration` are left to the partition leader, which stores its choice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Core;
 use super::coordinators::{self, Stopping};
+use super::group_lag::backlog;
 use crate::coordinator::group::assignor::Assignment;
+use crate::coordinator::group::baselines::Baseline;
 use crate::coordinator::group::share::offsets::{Initialization, StateDeletion};
 use crate::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use crate::coordinator::group::{GroupReply, GroupRequest};
@@ -19,6 +24,7 @@ use crate::coordinator::share_state::{
 use crate::coordinator::{self, CoordinatorKind, Reply};
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
+use crate::metadata::configs::resource_configs::ShareOffsetReset;
 use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
@@ -53,7 +59,13 @@ pub async fn call(
 
 /// Creates the state of a group's new share partitions, then reports the results to the group coordinator.
 pub async fn initialize(core: &Core, group: &str, initialization: &Initialization) -> Result<(), Stopping> {
-    let outcomes = create_states(core, group, initialization).await?;
+    let chosen = choose_start_offsets(core, group, initialization).await?;
+    let state_epoch = initialization.state_epoch;
+    let create = |start_offset| ShareAction::Create { state_epoch, start_offset };
+    let mut outcomes = store_start_offsets(core, group, &chosen, create).await?;
+    for (id, _) in initialization.start_offsets() {
+        outcomes.entry(id).or_insert(Err((ErrorCode::LeaderNotAvailable, "Its start offset is not known yet.")));
+    }
     let failed = outcomes.iter().find_map(|((topic, partition), outcome)| Some((topic, partition, outcome.err()?)));
     if let Some((topic, partition, (error, message))) = failed {
         let topic = core.image().topics.get(topic).map_or_else(|| topic.to_string(), |found| found.name.to_string());
@@ -65,6 +77,49 @@ pub async fn initialize(core: &Core, group: &str, initialization: &Initializatio
         );
     }
     finish_initialization(core, group, &outcomes).await
+}
+
+/// Returns the start offsets of the partitions in `initialization`, except those that cannot be chosen now. −1 leaves
+/// the choice to the partition leader.
+async fn choose_start_offsets(
+    core: &Core,
+    group: &str,
+    initialization: &Initialization,
+) -> Result<Vec<((Uuid, i32), i64)>, Stopping> {
+    let Ok(positions) = backlog::request_positions(core, group).await? else { return Ok(Vec::new()) };
+    let is_latest = ShareOffsetReset::of(&core.image(), group) == ShareOffsetReset::Latest;
+    let mut chosen = Vec::new();
+    let mut origins = Vec::new();
+    for position in &positions.partitions {
+        let is_new =
+            initialization.partitions.get(&position.topic_id).is_some_and(|it| it.contains_key(&position.partition));
+        let Some(baseline) = position.baseline.filter(|_| is_new) else { continue };
+        let key = (position.topic_id, position.partition);
+        if planted!(AddedSharePartitionStartsAtEnd) && baseline == Baseline::Added {
+            chosen.push((key, -1));
+            continue;
+        }
+        if planted!(ShareStartOnlyInMemory) && baseline != Baseline::Added {
+            chosen.push((key, -1));
+            continue;
+        }
+        match baseline {
+            Baseline::Added => chosen.push((key, 0)),
+            _ if !is_latest => chosen.push((key, -1)),
+            Baseline::Offset(offset) => chosen.push((key, offset)),
+            Baseline::Time(_) => origins.push((position.id(), backlog::origin_of(core, baseline))),
+        }
+    }
+    let lags = backlog::ask_leaders(core, &origins, &mut BTreeSet::new()).await;
+    for ((id, _), lag) in origins.iter().zip(lags) {
+        match lag {
+            Ok(lag) => chosen.push(((id.topic_id, id.partition), lag.offset)),
+            // The cluster's version does not allow asking another broker.
+            Err(ErrorCode::UnsupportedVersion) => chosen.push(((id.topic_id, id.partition), -1)),
+            Err(_) => {}
+        }
+    }
+    Ok(chosen)
 }
 
 /// Tells the group coordinator which of a share group's new partitions had their state created successfully. The
@@ -117,6 +172,8 @@ pub struct SharePosition {
     pub start_offset: i64,
     /// The leader epoch of the partition leader that last used the share partition.
     pub leader_epoch: i32,
+    /// The number of offsets from the start offset on whose delivery is known to be complete.
+    pub completed: i64,
     /// The number of offsets below the high watermark whose delivery is not complete (KIP-1226), or −1 if unknown.
     pub lag: i64,
     /// The error of the share coordinator or the partition leader that left a value unknown, or `NONE`.
@@ -124,7 +181,8 @@ pub struct SharePosition {
 }
 
 impl SharePosition {
-    const UNKNOWN: SharePosition = SharePosition { start_offset: -1, leader_epoch: 0, lag: -1, error: ErrorCode::None };
+    const UNKNOWN: SharePosition =
+        SharePosition { start_offset: -1, leader_epoch: 0, completed: 0, lag: -1, error: ErrorCode::None };
 }
 
 /// Returns the position of each share partition, in order. With `wants_lag`, also asks the partition leaders for their
@@ -147,6 +205,7 @@ pub async fn describe(
         match reply {
             Ok(ShareReply::Summary(Ok(ShareSummary { start_offset, leader_epoch, completed, .. }))) => {
                 (position.start_offset, position.leader_epoch) = (start_offset, leader_epoch);
+                position.completed = completed.unwrap_or(0).into();
                 let completed = completed.filter(|_| wants_lag && start_offset >= 0);
                 progress.extend(completed.map(|completed| (index, start_offset.saturating_add(completed.into()))));
             }
@@ -249,31 +308,30 @@ fn to_outcome(response: Result<ShareReply, ErrorCode>) -> Outcome {
     }
 }
 
-/// Creates the state of new share partitions on their share coordinators, and returns the result for each.
-pub async fn create_states(
+/// Sets the start offsets of share partitions and discards their earlier state. Returns the result for each.
+pub async fn reset_states(
     core: &Core,
     group: &str,
     initialization: &Initialization,
 ) -> Result<BTreeMap<(Uuid, i32), Outcome>, Stopping> {
-    let partitions = initialization.partitions.iter();
-    let flat: Vec<(Uuid, i32, i64)> = partitions
-        .flat_map(|(topic, partitions)| partitions.iter().map(|(partition, start)| (*topic, *partition, *start)))
-        .collect();
-    let group: Arc<str> = group.into();
-    let key = |(topic_id, partition, _): &(Uuid, i32, i64)| SharePartitionKey {
-        group: group.clone(),
-        topic_id: *topic_id,
-        partition: *partition,
-    };
-    let keys: Vec<SharePartitionKey> = flat.iter().map(key).collect();
     let state_epoch = initialization.state_epoch;
-    let action = |index: usize| ShareAction::Initialize { state_epoch, start_offset: flat[index].2 };
-    let responses = call_share_coordinators(core, &keys, action, true).await?;
-    Ok(flat
-        .iter()
-        .map(|(topic, partition, _)| (*topic, *partition))
-        .zip(responses.into_iter().map(to_outcome))
-        .collect())
+    let reset = |start_offset| ShareAction::Initialize { state_epoch, start_offset };
+    store_start_offsets(core, group, &Vec::from_iter(initialization.start_offsets()), reset).await
+}
+
+/// Sends the `action` for each of the `start_offsets` to its share coordinator, and returns the results.
+async fn store_start_offsets(
+    core: &Core,
+    group: &str,
+    start_offsets: &[((Uuid, i32), i64)],
+    action: impl Fn(i64) -> ShareAction,
+) -> Result<BTreeMap<(Uuid, i32), Outcome>, Stopping> {
+    let group: Arc<str> = group.into();
+    let ids = start_offsets.iter().map(|(id, _)| *id);
+    let key = |(topic_id, partition)| SharePartitionKey { group: group.clone(), topic_id, partition };
+    let keys = Vec::from_iter(ids.clone().map(key));
+    let responses = call_share_coordinators(core, &keys, |index| action(start_offsets[index].1), true).await?;
+    Ok(ids.zip(responses.into_iter().map(to_outcome)).collect())
 }
 
 /// Deletes the state of share partitions from their share coordinators. Returns, per topic, the first error if there

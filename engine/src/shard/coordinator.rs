@@ -12,6 +12,7 @@
 //! - If a coordinator's records cannot be appended, its in-memory state is discarded and reloaded from the log.
 
 mod admission;
+mod baselines;
 mod limits;
 mod loading;
 pub(super) mod markers;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use super::context::ShardContext;
 use super::fetch::Fetcher;
+use super::lag::LagReader;
 use super::message::{PartitionId, Reply, VerificationGuard};
 use super::partition::Partition;
 use super::reply::ReplyTo;
@@ -83,6 +85,7 @@ pub(crate) struct Coordinators {
     health: Rc<DiskHealth>,
     housekeeper: Rc<Housekeeper>,
     fetcher: Rc<Fetcher>,
+    lag: Rc<LagReader>,
     trimmer: Rc<LogTrimmer>,
     reserve: ExistingClientReserve,
     replicas: Upcall<dyn ReplicaEvents>,
@@ -212,7 +215,7 @@ impl Coordinators {
         context: &Rc<ShardContext>,
         health: &Rc<DiskHealth>,
         housekeeper: &Rc<Housekeeper>,
-        fetcher: &Rc<Fetcher>,
+        lag: &Rc<LagReader>,
         trimmer: Rc<LogTrimmer>,
         replicas: &Upcall<dyn ReplicaEvents>,
         snapshot_after_bytes: u64,
@@ -221,7 +224,8 @@ impl Coordinators {
             context: context.clone(),
             health: health.clone(),
             housekeeper: housekeeper.clone(),
-            fetcher: fetcher.clone(),
+            fetcher: lag.fetcher().clone(),
+            lag: lag.clone(),
             trimmer,
             reserve: ExistingClientReserve::new(&context.memory_budget),
             replicas: replicas.clone(),
@@ -650,7 +654,7 @@ impl Coordinators {
         };
         // Round up for requests, because a member's session timeout starts at its request.
         let now_ms = if queued.is_some() { self.context.io.now().ceil_ms() } else { self.context.io.now().ms() };
-        let step = {
+        let mut step = {
             let mut slots = self.slots.borrow_mut();
             let Some(slot) = slots.get_mut(&id) else {
                 return reject(queued, ErrorCode::NotCoordinator);
@@ -672,7 +676,10 @@ impl Coordinators {
         match self.append_step(id, &step).await {
             // The coordinator resigned during the append, which already failed all waiting requests.
             _ if self.context.leads_in(id) != epoch => {}
-            true => self.release_step(id, step),
+            true => {
+                self.complete_baselines(id, &mut step);
+                self.release_step(id, step);
+            }
             false => self.reload_coordinator(id),
         }
     }

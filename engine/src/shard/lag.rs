@@ -4,6 +4,9 @@
 //! records, compaction gaps, transaction markers and the records of aborted transactions are skipped. The records of an
 //! open transaction are not, because a consumer is waiting for them. Only a log with markers or gaps above the offset
 //! has to be read to find that record. The result of such a search is cached, so that a stopped consumer costs no reads.
+//! A search in the remote tier starts a load and continues when that has ended, so that several can wait at once.
+
+mod leaders;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,8 +15,9 @@ use std::time::Duration;
 
 use super::context::ShardContext;
 use super::fetch::Fetcher;
-use super::message::{PartitionId, PartitionLag};
+use super::message::{LagOrigin, PartitionId, PartitionLag, ReadFrom};
 use super::storage::LogStore;
+use super::upcalls::{RequestRouter, Upcall};
 use crate::io::{BYTES_PER_COST, Instant, YieldBudget};
 use crate::log::CompactionBounds;
 use crate::log::partition::SharedLog;
@@ -27,6 +31,10 @@ use crate::record::{Scratch, batches};
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bytes that one step of a search reads: one checksum range.
 const SEARCH_READ_BYTES: usize = 64 << 10;
+/// The most searches of one request that wait for the remote tier. Their blocks take cache space from consumers.
+const MAX_REMOTE_SEARCHES: usize = 16;
+/// How often a search that waits for the remote tier tries again.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a search stays cached without use.
 const SEARCH_LIFETIME: Duration = Duration::from_mins(1);
 /// How long a record that compaction may remove is taken to exist, unless compaction is seen to advance.
@@ -50,8 +58,23 @@ struct Search {
 
 /// The result of one read of a search.
 enum Step {
-    Record { offset: i64, is_decided: bool },
+    Record {
+        offset: i64,
+        is_decided: bool,
+    },
     NoRecordBefore(i64),
+    /// The batches are being loaded from the remote tier.
+    Loading,
+}
+
+/// The state in which a request leaves a search.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Complete,
+    /// The search can continue when a load from the remote tier has ended.
+    Loading,
+    /// The time is over, or the log cannot be read.
+    Interrupted,
 }
 
 /// Measures the lag of offsets in the partitions that a shard leads.
@@ -59,21 +82,32 @@ pub(crate) struct LagReader {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     fetcher: Rc<Fetcher>,
+    router: Upcall<dyn RequestRouter>,
     searches: RefCell<BTreeMap<(PartitionId, i64), Search>>,
     memory: RefCell<Loan>,
     next_eviction: Cell<Instant>,
 }
 
 impl LagReader {
-    pub(super) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, fetcher: &Rc<Fetcher>) -> LagReader {
+    pub(super) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        fetcher: &Rc<Fetcher>,
+        router: &Upcall<dyn RequestRouter>,
+    ) -> LagReader {
         LagReader {
             context: context.clone(),
             store: store.clone(),
             fetcher: fetcher.clone(),
+            router: router.clone(),
             searches: RefCell::default(),
             memory: RefCell::new(store.lag_memory.empty_loan()),
             next_eviction: Cell::default(),
         }
+    }
+
+    pub(super) fn fetcher(&self) -> &Rc<Fetcher> {
+        &self.fetcher
     }
 
     /// Returns an empty loan from the core's memory for consumer lag.
@@ -81,8 +115,8 @@ impl LagReader {
         self.store.lag_memory.empty_loan()
     }
 
-    /// Returns the lag of a consumer at each of `offsets`, in order.
-    pub(super) async fn measure(&self, offsets: Vec<(PartitionId, i64)>) -> Vec<Result<PartitionLag, ErrorCode>> {
+    /// Returns the lag of a consumer at each of `origins`, in order.
+    pub(super) async fn measure(&self, origins: Vec<(PartitionId, LagOrigin)>) -> Vec<Result<PartitionLag, ErrorCode>> {
         let (now, yield_budget) = (self.context.io.now(), YieldBudget::new(&self.context.io));
         if now >= self.next_eviction.get() {
             self.next_eviction.set(now + SEARCH_LIFETIME / 2);
@@ -90,12 +124,26 @@ impl LagReader {
             searches.retain(|_, search| now < search.used_at + SEARCH_LIFETIME);
             self.memory.borrow_mut().force_resize(searches.len() * SEARCH_BYTES);
         }
-        let mut results = Vec::with_capacity(offsets.len());
-        for (id, offset) in offsets {
-            yield_budget.spend(1).await;
-            results.push(self.measure_one(id, offset, now + SEARCH_TIMEOUT, &yield_budget).await);
+        let until = now + SEARCH_TIMEOUT;
+        let mut results = vec![Err(ErrorCode::RequestTimedOut); origins.len()];
+        let mut unfinished = Vec::from_iter(0..origins.len());
+        loop {
+            let mut loading = Vec::new();
+            for index in unfinished {
+                yield_budget.spend(1).await;
+                let may_load = loading.len() < MAX_REMOTE_SEARCHES;
+                let measured = self.measure_one(origins[index], until, may_load, &yield_budget).await;
+                if matches!(measured, Ok((_, Progress::Loading))) {
+                    loading.push(index);
+                }
+                results[index] = measured.map(|(lag, _)| lag);
+            }
+            if loading.is_empty() {
+                return results;
+            }
+            unfinished = loading;
+            self.context.io.sleep(REMOTE_POLL_INTERVAL).await;
         }
-        results
     }
 
     /// Returns the log and the leader epoch of a partition whose high watermark this broker may report.
@@ -109,15 +157,21 @@ impl LagReader {
 
     async fn measure_one(
         &self,
-        id: PartitionId,
-        offset: i64,
+        (id, origin): (PartitionId, LagOrigin),
         until: Instant,
+        may_load: bool,
         yield_budget: &YieldBudget,
-    ) -> Result<PartitionLag, ErrorCode> {
+    ) -> Result<(PartitionLag, Progress), ErrorCode> {
         let (log, epoch) = self.led_log(id)?;
         let (start, stable_end, end) = {
             let log = log.borrow();
             (log.earliest_offset(), log.last_stable_offset(), log.committed_end())
+        };
+        let offset = match origin {
+            LagOrigin::Offset(offset) => offset,
+            LagOrigin::Age(ms) => {
+                log.borrow().first_offset_since(self.context.io.wall_clock_ms().saturating_sub_unsigned(ms))
+            }
         };
         let cached = self.searches.borrow().get(&(id, offset)).copied().filter(|search| search.epoch == epoch);
         let mut search =
@@ -125,33 +179,36 @@ impl LagReader {
         if search.next < start {
             (search.next, search.found) = (start, None);
         }
-        let is_complete = self.advance(&log, &mut search, (stable_end, end), until, yield_budget).await;
+        let progress = self.advance(&log, &mut search, (stable_end, end), until, may_load, yield_budget).await;
+        let is_complete = progress == Progress::Complete;
         if self.led_log(id)?.1 != epoch {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         if search.is_costly || !is_complete {
             self.cache((id, offset), Search { used_at: until, ..search });
         }
-        let lag = PartitionLag { start, stable_end, end, age_ms: 0, is_estimate: false, retention_ratio: 0.0 };
+        let lag = PartitionLag { offset, start, stable_end, end, age_ms: 0, is_estimate: false, retention_ratio: 0.0 };
         if search.next >= end {
-            return Ok(lag);
+            return Ok((lag, progress));
         }
         let log = log.borrow();
         let age = log.record_age(search.next, self.context.io.wall_clock_ms());
         let (is_estimate, retention_ratio) =
             (age.is_estimate || !is_complete, log.retention_ratio(search.next, age.ms));
-        Ok(PartitionLag { age_ms: age.ms, is_estimate, retention_ratio, ..lag })
+        Ok((PartitionLag { age_ms: age.ms, is_estimate, retention_ratio, ..lag }, progress))
     }
 
-    /// Moves `search` to the first record, or to at least `end` if there is none. Returns false if it stopped early.
+    /// Moves `search` to the first record, or to at least `end` if there is none.
+    /// Without `may_load`, it stops at the remote tier.
     async fn advance(
         &self,
         shared: &SharedLog,
         search: &mut Search,
         (stable_end, end): (i64, i64),
         until: Instant,
+        may_load: bool,
         yield_budget: &YieldBudget,
-    ) -> bool {
+    ) -> Progress {
         while search.next < end {
             let bounds = {
                 let (log, next) = (shared.borrow(), search.next);
@@ -159,28 +216,55 @@ impl LagReader {
                 let is_still_there = |(seen_at, seen_bounds): (Instant, CompactionBounds)| {
                     next >= bounds.holes || (seen_bounds == bounds && until < seen_at + FOUND_LIFETIME)
                 };
-                // The remote tier is not read for this: a record there is old in any case.
-                let is_known = next >= log.plain_records_start() || next < log.log_start_offset();
-                if is_known || search.found.is_some_and(is_still_there) {
-                    return true;
+                if next >= log.plain_records_start() || search.found.is_some_and(is_still_there) {
+                    return Progress::Complete;
                 }
                 bounds
             };
             search.found = None;
             if self.context.is_shutting_down() || self.context.io.now() >= until {
-                return false;
+                return Progress::Interrupted;
             }
-            search.is_costly |= !reader::is_in_memory(&shared.borrow(), search.next);
-            match Box::pin(self.read(shared, search.next, (stable_end, end), yield_budget)).await {
+            let id = shared.borrow().id;
+            let is_remote = shared.borrow().is_remote(search.next);
+            search.is_costly |= is_remote || !reader::is_in_memory(&shared.borrow(), search.next);
+            let step = match is_remote {
+                true if may_load => Box::pin(self.read_remote(id, search.next, yield_budget)).await,
+                true => Some(Step::Loading),
+                false => Box::pin(self.read(shared, search.next, (stable_end, end), yield_budget)).await,
+            };
+            match step {
                 Some(Step::Record { offset, is_decided }) => {
                     (search.next, search.found) = (offset, is_decided.then_some((until, bounds)));
-                    return true;
+                    return Progress::Complete;
                 }
                 Some(Step::NoRecordBefore(next)) => search.next = next,
-                None => return false,
+                Some(Step::Loading) => return Progress::Loading,
+                None => return Progress::Interrupted,
             }
         }
-        true
+        Progress::Complete
+    }
+
+    /// Looks for a record in the evicted batch at offset `from`. Returns `None` if the batch cannot be read.
+    async fn read_remote(&self, id: PartitionId, from: i64, yield_budget: &YieldBudget) -> Option<Step> {
+        // A larger read could reach the end of the block, and so start read-ahead.
+        let part = self.fetcher.read_part(&ReadFrom::new(id, from, 1), true, 1, true).await;
+        if part.loading_offset.is_some() {
+            return Some(Step::Loading);
+        }
+        let batch = batches(part.records.first()?).flatten().next()?;
+        yield_budget.spend(1 + batch.total_size() / BYTES_PER_COST).await;
+        let has_aborted =
+            |(producer_id, first): &(i64, i64)| *producer_id == batch.producer_id() && *first <= batch.base_offset();
+        let is_aborted = batch.attributes().is_transactional() && part.aborted_transactions.iter().any(has_aborted);
+        if !batch.attributes().is_control()
+            && !is_aborted
+            && let Some(offset) = first_record(&batch, from, yield_budget).await
+        {
+            return Some(Step::Record { offset, is_decided: true });
+        }
+        (batch.last_offset() >= from).then_some(Step::NoRecordBefore(batch.last_offset() + 1))
     }
 
     /// Looks for a record in the next batches from offset `from`. Returns `None` if they cannot be read.

@@ -49,8 +49,8 @@ pub enum Request {
     /// Starts loading the evicted records that a fetch is about to read, and waits for them briefly, but not beyond the
     /// given time (TS19). The reply is [`Reply::Await`].
     PrepareReads(ReadPositions, Instant),
-    /// Measures the lag of a consumer at each offset. This broker must lead the partitions.
-    Lag(Vec<(PartitionId, i64)>),
+    /// Measures the lag of a consumer at each origin. This broker must lead the partitions.
+    Lag(Vec<(PartitionId, LagOrigin)>),
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
@@ -537,9 +537,23 @@ impl ListedOffset {
     }
 }
 
+/// The most origins in one [`Request::Lag`].
+pub const MAX_LAG_OFFSETS: usize = 2_000;
+
+/// The place in a log from which a lag is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LagOrigin {
+    /// An offset, which may lie outside the log.
+    Offset(i64),
+    /// The first offset that may have been appended within this many milliseconds before now.
+    Age(u64),
+}
+
 /// How far a consumer at some offset is behind the end of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct PartitionLag {
+    /// The consumer's offset.
+    pub offset: i64,
     /// The log start offset.
     pub start: i64,
     /// The last stable offset.

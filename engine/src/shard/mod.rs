@@ -272,7 +272,7 @@ impl Shard {
         let repairs = Rc::new(Repairs::new(&context, &store, &router));
         let remote = Rc::new(RemoteTier::new(&context, start.remote_store));
         let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs, &remote));
-        let lag = Rc::new(LagReader::new(&context, &store, &fetcher));
+        let lag = Rc::new(LagReader::new(&context, &store, &fetcher, &router));
         let uploader = Rc::new(Uploader::new(&context, &store, &remote, &fetcher, &replicas));
         let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper, &remote));
         let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
@@ -282,7 +282,7 @@ impl Shard {
             &context,
             &health,
             &housekeeper,
-            &fetcher,
+            &lag,
             trimmer,
             &replicas,
             start.snapshot_after_bytes,

@@ -301,23 +301,14 @@ pub(crate) struct SharePartition {
     /// A lower bound on when the next acquisition lock on a record expires, in milliseconds. `None` if there is no lock
     /// to expire.
     earliest_ms: Option<u64>,
-    /// Whether the start offset is persisted. A new group's start offset initially exists only in memory.
-    is_persisted: bool,
     /// The [progress](SharePartition::progress) that the latest write reported, or `None` if a write has failed since.
     reported: Option<i64>,
 }
 
 impl SharePartition {
-    /// Builds the share partition from its persisted state. `start` is the start offset and must not be −1;
-    /// `is_persisted` says whether the share coordinator has stored it yet.
-    pub(crate) fn load(
-        state_epoch: i32,
-        start: i64,
-        is_persisted: bool,
-        batches: &[read_share_group_state::StateBatch],
-    ) -> SharePartition {
-        let mut partition =
-            SharePartition { state_epoch, start, next: start, is_persisted, ..SharePartition::default() };
+    /// Builds the share partition from its persisted state. `start` is the start offset and must not be −1.
+    pub(crate) fn load(state_epoch: i32, start: i64, batches: &[read_share_group_state::StateBatch]) -> SharePartition {
+        let mut partition = SharePartition { state_epoch, start, next: start, ..SharePartition::default() };
         let mut sorted: Vec<_> =
             batches.iter().filter(|batch| (start..i64::MAX).contains(&batch.last_offset)).collect();
         sorted.sort_by_key(|batch| batch.first_offset);
@@ -364,10 +355,9 @@ impl SharePartition {
         self.entries.len()
     }
 
-    /// Returns true if the share partition can be unloaded: its state is persisted, and it has no locks or writes in
-    /// progress.
+    /// Returns true if the share partition can be unloaded: it has no locks or writes in progress.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_persisted && !self.has_locks_or_writes()
+        !self.has_locks_or_writes()
     }
 
     fn has_locks_or_writes(&self) -> bool {
@@ -765,7 +755,6 @@ impl SharePartition {
     /// Finalizes a change to the records' delivery state, now that it has been persisted. `number` identifies the
     /// change. Then advances the share partition's start offset past acknowledged and archived records.
     pub(crate) fn on_write_succeeded(&mut self, number: u64) {
-        self.is_persisted = true;
         for entry in self.entries.values_mut() {
             if entry.change.as_ref().is_some_and(|(change, _)| *change == number) {
                 entry.change = None;

@@ -35,7 +35,7 @@ pub struct GroupSample {
     pub members: usize,
     /// The generation or group epoch, which every rebalance raises.
     pub epoch: i32,
-    /// The topics in which the group has offsets.
+    /// The topics to which the group has subscribed or committed.
     pub topics: Vec<TopicLag>,
 }
 
@@ -44,8 +44,12 @@ pub struct GroupSample {
 pub struct TopicLag {
     /// The topic's name.
     pub topic: String,
-    /// The sum of the offsets from the committed offset to the high watermark.
+    /// The sum of the offsets from the committed offset, or else from the baseline, to the high watermark.
     pub records: u64,
+    /// The part of `records` in partitions with a committed offset, which is the lag that Kafka's tools show.
+    pub records_after_commits: u64,
+    /// The sum of the offsets below the baseline in partitions without a committed offset.
+    pub not_started: u64,
     /// The greatest age of a first unconsumed record, in milliseconds.
     pub age_ms: u64,
     /// How near a first unconsumed record is to deletion by retention, at most. At 1, the record is past a limit.

@@ -56,12 +56,14 @@ function LagCharts({ group, history }) {
 function trendDetail(trend) {
   if (!trend || trend.direction === 'steady') return null;
   const rate = `${format.rate(Math.abs(trend.records_per_s))} records/s`;
-  return trend.direction === 'rising' ? rate : `Caught up in about ${format.duration(trend.caught_up_in_ms)}`;
+  const hasForecast = trend.direction === 'falling' && trend.caught_up_in_ms !== null;
+  return hasForecast ? `Caught up in about ${format.duration(trend.caught_up_in_ms)}` : rate;
 }
 
 const Totals = ({ group }) => html`
   <${Stats}>
-    <${Stat} label="Lag" value=${format.number(group.lag)} detail="Records" />
+    <${Stat} label="Lag" value=${format.number(group.lag)}
+      detail=${group.not_started > 0 ? `Records; ${format.number(group.not_started)} older not started` : 'Records'} />
     <${Stat} label="Age" value=${format.age(group)} detail="Oldest unconsumed" />
     <${Stat} label="Trend" value=${group.trend ? format.capitalize(group.trend.direction) : format.UNKNOWN}
       detail=${trendDetail(group.trend)} />
@@ -71,11 +73,11 @@ const Totals = ({ group }) => html`
       value=${html`<a href=${links.node(group.coordinator)}>Node ${group.coordinator}</a>`} />
   <//>`;
 
-function offsetColumns(name) {
-  function lag({ lag: records, error, committed, start, retention_ratio }) {
+function offsetColumns(name, hasNotStarted) {
+  function lag({ lag: records, error, lag_from, start, retention_ratio }) {
     const badge = (tone, text) => html`<${Badge} tone=${tone} href=${links.explain('group', name)}>${text}<//> `;
     if (error) return badge('danger', 'Unknown');
-    const isDeleted = committed !== null && start !== null && committed < start;
+    const isDeleted = lag_from !== null && start !== null && lag_from < start;
     const risk = isDeleted ? badge('danger', 'Records deleted')
       : retention_ratio >= NEAR_DELETION_RATIO && badge('warning', 'Near deletion');
     return html`${risk} ${format.number(records)}`;
@@ -90,6 +92,7 @@ function offsetColumns(name) {
     numberColumn('Committed', committed),
     numberColumn('End', (it) => format.number(it.end)),
     numberColumn('Lag', lag),
+    ...(hasNotStarted ? [numberColumn('Not started', (it) => format.number(it.not_started))] : []),
     numberColumn('Age', format.age),
     textColumn('Member', '28%', (it) => (it.member ? html`<${Name} value=${it.member} />` : html`<${Muted}>None<//>`)),
   ];
@@ -129,7 +132,7 @@ export function GroupPage({ name }) {
       <${LagCharts} group=${group} history=${history} />
       <${Card} title="Offsets">
         <${ResourceTable} label="Offsets" resource=${offsets} empty="The group has no offsets"
-          rowKey=${(it) => `${it.topic} ${it.partition}`} columns=${offsetColumns(name)} />
+          rowKey=${(it) => `${it.topic} ${it.partition}`} columns=${offsetColumns(name, group?.not_started > 0)} />
       <//>
       <${Card} title="Members">
         <${ResourceTable} label="Members" resource=${members} empty="The group has no members"

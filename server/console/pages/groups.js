@@ -16,6 +16,7 @@ const COLUMNS = [
   textColumn('Topics', '24%', (it) => html`<${Name} value=${it.topics.join(', ') || format.UNKNOWN} />`),
   numberColumn('Members', (it) => format.number(it.members)),
   numberColumn('Lag', (it) => html`<${Lag} group=${it} />`),
+  numberColumn('Not started', (it) => format.number(it.not_started)),
   numberColumn('Age', format.age),
 ];
 

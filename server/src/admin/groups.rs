@@ -1,7 +1,7 @@
 //! Lists and describes classic, consumer and share groups, with their lag.
 //!
 //! A description takes three steps, each batched per broker: the coordinators give the members, then the offsets, and
-//! the partition leaders give the lag.
+//! then the lag.
 
 mod lag;
 mod members;
@@ -55,6 +55,8 @@ pub(crate) struct GroupSummary {
     pub topics: Vec<String>,
     /// The sum of the partitions' known lags, in offsets.
     pub lag: Option<i64>,
+    /// The sum of the partitions' records that are not started.
+    pub not_started: i64,
     /// The age of the oldest unconsumed record.
     pub age_ms: Option<u64>,
     pub is_age_estimate: bool,
@@ -74,10 +76,13 @@ pub(crate) struct GroupDescription {
     pub protocol_type: String,
     pub assignor: String,
     pub members: Vec<GroupMember>,
-    /// The partitions that have a committed offset or are assigned to a member, sorted.
+    /// The partitions that have a committed offset or are assigned to a member, sorted. Measuring the lag adds the
+    /// other partitions of the group's topics.
     pub partitions: Vec<GroupPartition>,
     /// The sum of the partitions' known lags, in offsets.
     pub lag: Option<i64>,
+    /// The sum of the partitions' records that are not started.
+    pub not_started: i64,
     /// The greatest of the partitions' known ages.
     pub age_ms: Option<u64>,
     pub trend: Option<LagTrend>,
@@ -104,10 +109,15 @@ pub(crate) struct GroupPartition {
     pub partition: i32,
     /// The committed offset, or the start offset of a share group.
     pub committed: Option<i64>,
+    /// The offset from which the lag counts: `committed`, or else the end of the log when the group first subscribed or
+    /// committed to the topic.
+    pub lag_from: Option<i64>,
     /// The high watermark.
     pub end: Option<i64>,
-    /// `end` minus `committed`, which may be negative. For a share group, the offsets that are not yet acknowledged.
+    /// `end` minus `lag_from`, which may be negative. For a share group, the offsets that are not yet acknowledged.
     pub lag: Option<i64>,
+    /// Without a committed offset, the offsets from `start` to `lag_from`. The group may or may not read them.
+    pub not_started: i64,
     /// The log start offset.
     pub start: Option<i64>,
     /// The last stable offset.
@@ -157,8 +167,19 @@ impl GroupDescription {
         let mut topics: Vec<String> = self.partitions.iter().map(|it| it.topic.clone()).collect();
         topics.dedup();
         let is_age_estimate = self.is_age_estimate();
-        let GroupDescription { name, kind, state, members, lag, age_ms, error, .. } = self;
-        GroupSummary { name, kind, state, members: members.len(), topics, lag, age_ms, is_age_estimate, error }
+        let GroupDescription { name, kind, state, members, lag, not_started, age_ms, error, .. } = self;
+        GroupSummary {
+            name,
+            kind,
+            state,
+            members: members.len(),
+            topics,
+            lag,
+            not_started,
+            age_ms,
+            is_age_estimate,
+            error,
+        }
     }
 }
 

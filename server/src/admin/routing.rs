@@ -23,7 +23,7 @@ const ROUTE_COPIES: usize = 5;
 const ROUTE_BYTES: usize = 96;
 /// How long a batch waits for missing leaders or coordinators. It covers a handover or a new topic, but is short, so
 /// that a partition that is offline does not delay the report on all others.
-const ELECTION_WAIT: Duration = Duration::from_secs(3);
+pub(super) const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 /// Calls `work` for all keys concurrently, so that an unresponsive broker delays the result only once.
 pub(crate) fn in_parallel<K: Ord + Send, T: Send>(

@@ -20,7 +20,9 @@ pub enum GroupCommand {
     /// List the groups with their lag
     ///
     /// LAG is the number of offsets that a group has yet to commit. AGE is the time since the broker appended the
-    /// oldest of those records; only Corelog reports it. The exit status is 3 if a group or a lag is missing
+    /// oldest of those records; only Corelog reports it. In a partition without a commit, LAG counts the records that
+    /// arrived after the group first subscribed or committed to the topic, and NOT STARTED counts the older ones. The
+    /// exit status is 3 if a group or a lag is missing
     List,
     /// Show a group's lag and member in each partition
     ///
@@ -135,6 +137,7 @@ fn render_list(list: &GroupList) -> String {
         return "No groups.".to_owned();
     }
     let has_ages = list.groups.iter().any(|group| group.age_ms.is_some());
+    let has_not_started = list.groups.iter().any(|group| group.not_started > 0);
     let rows = list.groups.iter().map(|it| {
         let (kind, lag) = (kind_name(it.kind).to_owned(), or_dash(it.lag.map(number)));
         let topics = match it.topics.len() {
@@ -142,12 +145,12 @@ fn render_list(list: &GroupList) -> String {
             all => format!("{} and {} more", output::list(&it.topics[..2]), number(all - 2)),
         };
         let age = has_ages.then(|| age(it.age_ms, it.is_age_estimate));
-        [it.name.clone(), kind, it.state.clone(), number(it.members), lag].into_iter().chain(age).chain([topics])
+        let not_started = has_not_started.then(|| number(it.not_started));
+        let first = [it.name.clone(), kind, it.state.clone(), number(it.members), lag];
+        first.into_iter().chain(not_started).chain(age).chain([topics])
     });
-    table(
-        ["GROUP", "TYPE", "STATE", "MEMBERS", "LAG"].into_iter().chain(has_ages.then_some("AGE")).chain(["TOPICS"]),
-        rows,
-    )
+    let optional = has_not_started.then_some("NOT STARTED").into_iter().chain(has_ages.then_some("AGE"));
+    table(["GROUP", "TYPE", "STATE", "MEMBERS", "LAG"].into_iter().chain(optional).chain(["TOPICS"]), rows)
 }
 
 fn describe(admin: &AdminClient, client: &ClientArgs, name: &str, members: bool, sample: Option<Duration>) -> Outcome {
@@ -181,10 +184,12 @@ fn headline(group: &GroupDescription) -> String {
         LagTrend::Rising { records_per_s: rate } => {
             format!("rising by {} a second", count(rate.round() as u64, "record"))
         }
-        LagTrend::Falling { caught_up_in_ms, .. } => {
-            format!("falling: caught up in about {}", age(Some(caught_up_in_ms.max(1_000)), false))
+        LagTrend::Falling { caught_up_in_ms: Some(ms), .. } => {
+            format!("falling: caught up in about {}", age(Some(ms.max(1_000)), false))
         }
+        LagTrend::Falling { caught_up_in_ms: None, .. } => "falling".to_owned(),
     }));
+    lag.extend((group.not_started > 0).then(|| format!("{} not started", count(group.not_started, "older record"))));
     escape(&format!("{}  {}  {}  {}", group.name, group.state, count(group.members.len(), "member"), lag.join(", ")))
 }
 
@@ -207,12 +212,14 @@ fn render_partitions(group: &GroupDescription) -> String {
         };
         let offsets = [it.committed, it.end, it.lag].map(|offset| or_dash(offset.map(number)));
         let age = has_ages.then(|| age(it.age_ms, it.is_age_estimate));
-        [it.topic.clone(), it.partition.to_string()].into_iter().chain(offsets).chain(age).chain([member])
+        let not_started = (group.not_started > 0).then(|| number(it.not_started));
+        let first = [it.topic.clone(), it.partition.to_string()];
+        first.into_iter().chain(offsets).chain(not_started).chain(age).chain([member])
     });
     let committed = if group.kind == GroupKind::Share { "START" } else { "COMMITTED" };
-    let head =
-        ["TOPIC", "PART", committed, "END", "LAG"].into_iter().chain(has_ages.then_some("AGE")).chain(["MEMBER"]);
-    let deleted: i64 = group.partitions.iter().filter_map(|it| Some((it.start? - it.committed?).max(0))).sum();
+    let optional = (group.not_started > 0).then_some("NOT STARTED").into_iter().chain(has_ages.then_some("AGE"));
+    let head = ["TOPIC", "PART", committed, "END", "LAG"].into_iter().chain(optional).chain(["MEMBER"]);
+    let deleted: i64 = group.partitions.iter().filter_map(|it| Some((it.start? - it.lag_from?).max(0))).sum();
     let note = match deleted {
         0 => String::new(),
         _ => format!("\nThe lag includes {} that the broker has deleted unread.", count(deleted, "record")),

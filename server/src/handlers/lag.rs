@@ -1,26 +1,28 @@
-//! The handler of CorelogLag, which reports the age of the first unconsumed records and the trend of a group's lag.
+//! The handler of CorelogLag, which reports the lag of groups, its trend, and the age of the records at any offsets.
 
 use std::rc::Rc;
 
-use engine::node::group_lag::{LagRequest, LagResponse, MAX_BODY_BYTES, MAX_OFFSETS};
+use engine::node::group_lag::{self, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS, MAX_OFFSETS};
 use engine::protocol::messages::corelog_lag::{CorelogLagRequest, CorelogLagResponse};
 use engine::protocol::{ApiError, ErrorCode};
-use engine::shard::message::Request;
+use engine::shard::message::{LagOrigin, Request};
 use engine::stats::groups::LagChange;
 
-use super::error_fields;
 use super::route::{self, FanOut, results};
+use super::{error_fields, response_permit};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 
-/// Handles CorelogLag. An offset needs Describe on its topic, and a trend needs Describe on the group and the topic.
+/// Handles CorelogLag. An offset needs Describe on its topic, and a group's lag or trend needs Describe on the group
+/// and the topic.
 ///
 /// # Errors
 /// If the request is malformed, or the node is shutting down.
 pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: CorelogLagRequest<'_> = context.decode()?;
+    let _permit = response_permit(broker).await;
     let result = match parse(&request.body) {
         Ok(request) => Ok(measure(broker, context, &request).await?),
         Err(error) => Err(error),
@@ -32,7 +34,9 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
 fn parse(body: &[u8]) -> Result<LagRequest, ApiError> {
     let too_large = || {
-        let message = format!("A request may have at most {MAX_OFFSETS} offsets and {MAX_BODY_BYTES} bytes.");
+        let message = format!(
+            "A request may have at most {MAX_OFFSETS} offsets, {MAX_GROUPS} groups and {MAX_BODY_BYTES} bytes."
+        );
         ApiError::new(ErrorCode::InvalidRequest, message)
     };
     if body.len() > MAX_BODY_BYTES {
@@ -42,7 +46,7 @@ fn parse(body: &[u8]) -> Result<LagRequest, ApiError> {
         ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
     })?;
     let offsets: usize = request.offsets.iter().map(|(_, offsets)| offsets.len().max(1)).sum();
-    if offsets > MAX_OFFSETS { Err(too_large()) } else { Ok(request) }
+    if offsets > MAX_OFFSETS || request.groups.len() > MAX_GROUPS { Err(too_large()) } else { Ok(request) }
 }
 
 async fn measure(
@@ -56,7 +60,7 @@ async fn measure(
         for (partition, offset) in parts {
             let found = allowed.and_then(|()| route::find(broker, &image, topic, *partition));
             if let Ok(id) = found {
-                fan_out.add(id, offsets.len(), (id, *offset));
+                fan_out.add(id, offsets.len(), (id, LagOrigin::Offset(*offset)));
             }
             offsets.push(Err(found.err().unwrap_or(ErrorCode::UnknownServerError).code()));
         }
@@ -65,7 +69,10 @@ async fn measure(
         offsets[position] = lag.map_err(ErrorCode::code);
     }
     let changes = request.group.as_deref().map(|group| changes(broker, context, group)).unwrap_or_default();
-    Ok(LagResponse { offsets, changes })
+    let check_group = |group: &str| authorize(broker, context, Operation::Describe, Resource::Group(group));
+    let is_visible = |topic: &str| allows(broker, context, Operation::Describe, Resource::Topic(topic));
+    let groups = group_lag::report(&broker.core, &request.groups, request.skip, check_group, is_visible).await?;
+    Ok(LagResponse { offsets, changes, groups })
 }
 
 fn changes(broker: &Broker, context: &RequestContext, group: &str) -> Vec<LagChange> {

@@ -232,7 +232,7 @@ pub async fn alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         let requested = ShareGroupRequest::AlterOffsets { group: group.clone(), topics };
         match node::share_groups::call(&broker.core, &group, requested).await? {
             Ok(ShareGroupReply::AlterOffsets(Ok((altered, initialization)))) => {
-                let outcomes = node::share_groups::create_states(&broker.core, &group, &initialization).await?;
+                let outcomes = node::share_groups::reset_states(&broker.core, &group, &initialization).await?;
                 node::share_groups::finish_initialization(&broker.core, &group, &outcomes).await?;
                 node::share_groups::reload(&broker.core, &group, outcomes.keys().copied()).await;
                 responses.extend(altered.into_iter().map(|topic| with_outcomes(topic, &outcomes)));

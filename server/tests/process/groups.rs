@@ -109,8 +109,8 @@ fn members_of_every_protocol_are_shown_and_block_changes() {
     assert!(described.starts_with("classic  Stable  1 member  lag 7 records, ") && described.contains("t:0,1"));
     let table = words(&described);
     assert_eq!(table[1], ["TOPIC", "PART", "COMMITTED", "END", "LAG", "AGE", "MEMBER"]);
-    assert_eq!([&table[2][..5], &table[3][..5]], [["t", "0", "3", "10", "7"], ["t", "1", "-", "0", "-"]]);
-    assert!(table[3][6].ends_with("@127.0.0.1"), "{described}");
+    assert_eq!([&table[2][..5], &table[3][..5]], [["t", "0", "3", "10", "7"], ["t", "1", "-", "0", "0"]]);
+    assert!(table[3][7].ends_with("@127.0.0.1"), "{described}");
 
     let heartbeat = ConsumerGroupHeartbeatRequest {
         group_id: "modern".into(),
@@ -196,10 +196,10 @@ fn bad_input_gets_a_remedy() {
     }
     let twice = [(); 2].map(|()| cli.command("group seek billing --to 5 --yes").spawn().expect("the process runs"));
     assert!(twice.into_iter().all(|child| child.wait_with_output().expect("the process ends").status.success()));
-    assert_eq!(column(&cli, "billing", "committed"), json!([5]));
+    assert_eq!(column(&cli, "billing", "committed"), json!([5, null]));
 
     let ask = |client: &mut Client, offsets: usize| {
-        let request = LagRequest { offsets: vec![(TOPIC.to_owned(), vec![(0, 0); offsets])], group: None };
+        let request = LagRequest { offsets: vec![(TOPIC.to_owned(), vec![(0, 0); offsets])], ..Default::default() };
         let body = serde_json::to_vec(&request).expect("JSON").into();
         let read = |it: CorelogLagResponse<'_>| serde_json::from_slice(&it.body).map_err(|_| it.error_code);
         let response: Result<LagResponse, i16> =
@@ -223,4 +223,28 @@ fn bad_input_gets_a_remedy() {
 
     broker.stop();
     cli.fails("group list", 1, "Cannot connect");
+}
+
+#[test]
+fn partitions_without_a_commit_are_shown() {
+    let folder = Folder::new("group-uncommitted");
+    let (broker, mut client, cli) = start(&folder, &["metrics.kafka.exporter.enable=true"]);
+    cli.ok("group seek billing --to 0 --topic t:1 --yes");
+    for offset in 10..13 {
+        assert_eq!(client.produce(b"value").expect("a response"), (0, offset));
+    }
+    assert_eq!(column(&cli, "billing", "lag"), json!([3, 0]));
+    assert_eq!(column(&cli, "billing", "not_started"), json!([10, 0]));
+    let described = cli.ok("group describe billing");
+    assert!(described.contains("lag 3 records") && described.contains("10 older records not started"), "{described}");
+    assert_eq!(words(&described)[2][..6], ["t", "0", "-", "13", "3", "10"]);
+    assert_eq!(words(&cli.ok("group list"))[1][..6], ["billing", "classic", "Empty", "0", "3", "10"]);
+    let metrics = metrics_address(&broker.log());
+    let samples = [
+        "corelog_group_lag_records{group=\"billing\",topic=\"t\"} 3\n",
+        "corelog_group_not_started_records{group=\"billing\",topic=\"t\"} 10\n",
+        "kafka_consumergroup_lag{consumergroup=\"billing\",topic=\"t\"} 0\n",
+    ];
+    let has_all = |text: String| samples.iter().all(|sample| text.contains(sample));
+    await_some("the lag is exported", || has_all(get(metrics, "/metrics").1).then_some(()));
 }

@@ -27,7 +27,7 @@ use crate::harness::{Client, TestBroker};
 use crate::limits::random_id;
 
 const OFFSETS: &str = "__consumer_offsets";
-/// With this name, the log becomes large enough for a snapshot at 14,170 committed offsets.
+/// With this name, the log becomes large enough for a snapshot at about 14,150 committed offsets.
 const GROUP: &str = "billing";
 /// The partitions in each offset commit.
 const PARTITIONS: i32 = 200;
@@ -94,14 +94,15 @@ fn reader_a_minute_behind_sees_every_commit() {
     let broker = started(256 << 20, &[], 0);
     commit(&broker, 0..71, PARTITIONS);
     broker.run_for(Duration::from_secs(61));
-    assert_eq!(read(&broker, 14_000, 0).map(|found| found.start), Ok(14_000));
+    // Two records after the first commit hold the group's baselines.
+    assert_eq!(read(&broker, 14_002, 0).map(|found| found.start), Ok(14_002));
     assert_eq!(read(&broker, 0, 0).map(|found| found.start), Ok(0));
 
     broker.run_for(Duration::from_secs(61));
     for (offset, isolation_level) in [(0, 0), (14_000, 0), (14_199, 1)] {
-        assert_eq!(read(&broker, offset, isolation_level), Ok(14_200..14_400), "only the snapshot remains");
+        assert_eq!(read(&broker, offset, isolation_level), Ok(14_202..14_403), "only the snapshot remains");
     }
-    for invalid in [-1, 14_401] {
+    for invalid in [-1, 14_404] {
         assert_eq!(read(&broker, invalid, 0), Err(ErrorCode::OffsetOutOfRange.code()));
     }
 }
@@ -117,7 +118,7 @@ fn reader_reaches_the_end_of_a_log_without_live_keys() {
         Client::connect(&io, address, "admin").await.request(&request, 5).await;
     });
     broker.run_for(SETTLE);
-    assert_eq!(read(&broker, 5, 0), Ok(14_299..14_300), "an empty batch moves the reader to the end offset");
+    assert_eq!(read(&broker, 5, 0), Ok(14_302..14_303), "an empty batch moves the reader to the end offset");
 }
 
 #[test]

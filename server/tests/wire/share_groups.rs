@@ -3,6 +3,7 @@
 mod lag;
 mod limits;
 mod locks;
+mod starts;
 mod tiered;
 
 use std::collections::BTreeSet;
@@ -54,7 +55,7 @@ const REJECT: i8 = 3;
 const RENEW: i8 = 4;
 
 /// Sends FindCoordinator, which creates `__consumer_offsets`.
-async fn find_coordinator(client: &mut Client) {
+pub(crate) async fn find_coordinator(client: &mut Client) {
     let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
     assert_eq!(client.request(&request, 4).await.coordinators[0].error_code, 0);
 }
@@ -97,7 +98,7 @@ fn batch(records: usize) -> BatchBuilder {
     builder
 }
 
-async fn produce(client: &mut Client, topic: &str, partition: i32, records: usize) {
+pub(crate) async fn produce(client: &mut Client, topic: &str, partition: i32, records: usize) {
     append(client, topic, partition, batch(records).finish(), false).await;
 }
 

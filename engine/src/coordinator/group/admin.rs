@@ -95,6 +95,7 @@ impl GroupCoordinator {
                 group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
             }
         }
+        self.baselines.remove_if(id, step, |_| true);
         self.remove_group(id);
     }
 }

@@ -757,6 +757,11 @@ impl ClassicGroup {
         }
     }
 
+    /// Returns the topics to which the members of the current generation are known to subscribe.
+    pub(crate) fn subscribed(&self) -> impl Iterator<Item = &str> {
+        self.subscribed.iter().flatten().map(String::as_str)
+    }
+
     fn compute_subscribed(&self) -> Option<BTreeSet<String>> {
         if self.protocol_type.as_deref() != Some(CONSUMER) {
             return None;

@@ -337,6 +337,12 @@ impl ConsumerGroup {
         self.subscriber_counts.0.contains_key(topic) || self.regexes.values().any(|known| known.topics.contains(topic))
     }
 
+    /// Returns the topics to which members subscribe by name or regex. A topic may be repeated.
+    pub(crate) fn subscribed(&self) -> impl Iterator<Item = &str> {
+        let matched = self.regexes.values().flat_map(|known| &known.topics);
+        self.subscriber_counts.0.keys().chain(matched).map(String::as_str)
+    }
+
     fn compute_hash(&self, topics: &Topics) -> i64 {
         let matched = self.regexes.values().flat_map(|known| &known.topics);
         let names: BTreeSet<&String> = self.subscriber_counts.0.keys().chain(matched).collect();

@@ -50,9 +50,9 @@ impl GroupRequest {
 }
 
 impl GroupCoordinator {
-    /// Returns the estimated memory use of all groups and offsets, in bytes.
+    /// Returns the estimated memory use of all groups, offsets and baselines, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.total_group_bytes + self.offsets.memory_bytes()
+        self.total_group_bytes + self.offsets.memory_bytes() + self.baselines.bytes()
     }
 
     /// Handles a request, or rejects it if it would exceed the memory budget.

@@ -8,13 +8,14 @@
 
 mod admin;
 pub mod assignor;
+pub mod baselines;
 pub(crate) mod classic;
 pub(crate) mod config;
 pub mod consumer;
 pub(crate) mod interval;
 mod memory;
 mod offset_requests;
-pub(crate) mod positions;
+pub mod positions;
 mod read_only;
 mod records;
 pub mod share;
@@ -29,7 +30,7 @@ use super::offsets::Offsets;
 use super::snapshots::SnapshotScheduler;
 use super::{Context, Producer, Record, Reply, Step, Ticket};
 use crate::protocol::data::{
-    ConsumerGroupPartitionMetadataKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
+    ConsumerGroupPartitionMetadataKey, GroupBaselineKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
 };
 use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
 use crate::protocol::messages::consumer_group_heartbeat::{
@@ -48,11 +49,13 @@ use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse}
 use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+use baselines::{BaselineOffsets, Baselines};
 use classic::ClassicGroup;
 use config::GroupConfig;
 use consumer::records::{Change, ConsumerChange};
 use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
 use consumer::{ConsumerGroup, GroupError};
+use positions::GroupPositions;
 use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
 use sizes::{GroupSize, GroupSizes};
@@ -166,6 +169,10 @@ pub enum GroupRequest {
     ConsumerDescribe(Vec<String>),
     /// A share group request.
     Share(ShareGroupRequest),
+    /// Asks for the committed offsets and baselines of the group with this id.
+    Positions(String),
+    /// Stores the offsets of baselines.
+    SetBaselines(Vec<BaselineOffsets>),
 }
 
 /// The reply to the `GroupRequest` variant of the same name.
@@ -200,6 +207,10 @@ pub enum GroupReply {
     ConsumerDescribe(Vec<DescribedConsumerGroup<'static>>),
     /// The reply to a share group request.
     Share(ShareGroupReply),
+    /// The group's positions, or `None` if the group does not exist.
+    Positions(Option<GroupPositions>),
+    /// The offsets are stored.
+    SetBaselines,
 }
 
 /// The inputs and the output buffer for one operation on a group.
@@ -260,6 +271,7 @@ pub(crate) struct GroupCoordinator {
     config: GroupConfig,
     groups: BTreeMap<String, Group>,
     offsets: Offsets,
+    baselines: Baselines,
     /// Estimated memory use of each group in bytes, excluding offsets, and the group's entry in `sizes`.
     /// `total_group_bytes` is the sum of the bytes.
     group_usage: BTreeMap<String, (usize, Option<GroupSize>)>,
@@ -287,6 +299,7 @@ impl GroupCoordinator {
             config,
             groups: BTreeMap::new(),
             offsets: Offsets::default(),
+            baselines: Baselines::default(),
             group_usage: BTreeMap::new(),
             total_group_bytes: 0,
             sizes: GroupSizes::default(),
@@ -301,10 +314,17 @@ impl GroupCoordinator {
     /// Handles a group request, and returns the records to append and the replies to send. Rejects the request if it
     /// needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
-        match context.has_space {
-            true => self.handle_within_memory(context, ticket, request),
-            false => self.handle_read_only(context, ticket, request),
+        if !context.has_space {
+            return self.handle_read_only(context, ticket, request);
         }
+        let changing = self.group_with_changing_topics(&request);
+        let bytes_before = self.memory_bytes();
+        let mut step = self.handle_within_memory(context, ticket, request);
+        if let Some((id, _)) = changing.filter(|(_, needs_no_record)| *needs_no_record || !step.records.is_empty()) {
+            context.memory_left = context.memory_left.saturating_sub(self.memory_bytes().saturating_sub(bytes_before));
+            self.update_baselines(context, &mut step, &id);
+        }
+        step
     }
 
     fn dispatch(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
@@ -369,6 +389,13 @@ impl GroupCoordinator {
                 step.reply(ticket, GroupReply::ConsumerDescribe(groups));
             }
             GroupRequest::Share(request) => self.handle_share(context, &mut step, ticket, request),
+            GroupRequest::Positions(id) => {
+                step.reply(ticket, GroupReply::Positions(self.positions_of(context.topics, &id)));
+            }
+            GroupRequest::SetBaselines(topics) => {
+                topics.iter().for_each(|offsets| self.baselines.set_offsets(context, &mut step, offsets));
+                step.reply(ticket, GroupReply::SetBaselines);
+            }
         }
         step
     }
@@ -753,6 +780,7 @@ impl GroupCoordinator {
         for id in due {
             if context.has_space {
                 self.tick_group(context, &mut step, &id);
+                self.update_baselines(context, &mut step, &id);
                 continue;
             }
             let ticked = self.try_without_records(context, &id, |groups, context| {
@@ -827,6 +855,12 @@ impl GroupCoordinator {
                 }
             }
         }
+        if removed.is_none_or(|removed| !removed.is_empty()) {
+            self.forget_deleted_topics(context, &mut step);
+        }
+        if removed.is_none() {
+            self.update_all_baselines(context, &mut step);
+        }
         step
     }
 
@@ -889,6 +923,7 @@ impl GroupCoordinator {
                     }
                 }
             }
+            GroupBaselineKey::RECORD_TYPE => self.baselines.replay(key, value)?,
             // Subscription metadata written by older Kafka versions; ignored.
             ConsumerGroupPartitionMetadataKey::RECORD_TYPE => {}
             kind => match Change::read(kind, key, value)? {

@@ -350,6 +350,7 @@ impl GroupCoordinator {
             topics.push(OffsetDeleteResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
         }
         self.remove_if_unused(id);
+        self.remove_baselines(step, id, &request.topics.iter().map(|topic| &*topic.name).collect());
         GroupReply::DeleteOffsets(OffsetDeleteResponse { topics, ..Default::default() }).into()
     }
 
@@ -374,5 +375,6 @@ impl GroupCoordinator {
         let without_offsets = self.groups.iter().filter(|(id, group)| has_no_offsets(id, group));
         let without_offsets: Vec<String> = without_offsets.map(|(id, _)| id.clone()).collect();
         without_offsets.iter().for_each(|id| self.delete_if_empty(context, step, id));
+        self.expire_baselines(context, step);
     }
 }

@@ -29,6 +29,7 @@ impl GroupRequest {
             GroupRequest::Fetch { .. }
             | GroupRequest::Describe(_)
             | GroupRequest::List { .. }
+            | GroupRequest::Positions(_)
             | GroupRequest::ConsumerDescribe(_)
             | GroupRequest::Share(ShareGroupRequest::Describe(_) | ShareGroupRequest::Partitions(_)) => {
                 WriteScope::ReadOnly
@@ -44,6 +45,7 @@ impl GroupRequest {
             | GroupRequest::CommitInTransaction { .. }
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::Delete(_)
+            | GroupRequest::SetBaselines(_)
             | GroupRequest::Share(_) => WriteScope::Unrestricted,
         }
     }

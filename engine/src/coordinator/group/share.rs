@@ -145,7 +145,7 @@ impl ShareGroup {
     }
 
     /// Returns the union of the members' subscriptions.
-    fn subscribed(&self) -> BTreeSet<&str> {
+    pub(crate) fn subscribed(&self) -> BTreeSet<&str> {
         self.members.values().flat_map(|member| &member.metadata.subscribed).map(String::as_str).collect()
     }
 

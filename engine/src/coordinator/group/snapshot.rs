@@ -57,7 +57,7 @@ impl GroupCoordinator {
     pub(super) fn continue_snapshot(&mut self, context: &Context<'_>, step: &mut Step) {
         if !self.snapshots.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();
-            if !self.snapshots.begin(groups + self.offsets.size_bytes()) {
+            if !self.snapshots.begin(groups + self.offsets.size_bytes() + self.baselines.bytes() as u64) {
                 return;
             }
             self.snapshot_cursor = SnapshotCursor::Start;
@@ -87,6 +87,9 @@ impl GroupCoordinator {
             // If the group was deleted since the last chunk, its tombstones are already in the log.
             let after = after.filter(|(of, _)| *of == id).map(|(_, member)| member.as_str());
             chunk.count_visit();
+            if after.is_none() {
+                self.baselines.records(id).for_each(|record| chunk.push(step, record));
+            }
             let last = match group {
                 Group::Classic(group) => {
                     group.record().into_iter().for_each(|record| chunk.push(step, record));

@@ -392,7 +392,7 @@ fn invalid_ranges_are_rejected_and_skipped_on_replay() {
     assert_eq!(read.batches.len(), 1);
     // A log written by an earlier version may contain invalid ranges.
     let beyond = read_share_group_state::StateBatch { last_offset: i64::MAX, ..read.batches[0].clone() };
-    assert_eq!(crate::sharing::partition::SharePartition::load(1, 0, true, &[beyond]).next_fetch_offset(), 0);
+    assert_eq!(crate::sharing::partition::SharePartition::load(1, 0, &[beyond]).next_fetch_offset(), 0);
     let batch = |last| Batch { first: 5, last, state: 2, deliveries: 1 };
     harness.log.push(update_record(&key(0), 0, 1, 0, None, &[batch(i64::MAX), batch(9)]));
     let restarted = harness.restarted();

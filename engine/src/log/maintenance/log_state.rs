@@ -1,7 +1,8 @@
 //! The state that a log derives from its batches, at one offset.
 //!
 //! A replica that does not have the earlier batches starts from this state. It can then detect duplicates, end open
-//! transactions and answer for old leader epochs (rule TS14 in `engine/docs/tiered-storage.md`).
+//! transactions, answer for old leader epochs and tell the age of evicted records (rule TS14 in
+//! `engine/docs/tiered-storage.md`).
 
 use std::io;
 
@@ -14,14 +15,16 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
+use crate::log::recovery::append_times::AppendTimes;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::record::batch::batches;
 
-/// The leader epochs and the producer state before some offset of a log.
+/// The leader epochs, the producer state and the append times before some offset of a log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogState {
     pub(super) epochs: LeaderEpochs,
     pub(super) producers: ProducerChanges,
+    pub(super) append_times: AppendTimes,
 }
 
 impl LogState {
@@ -40,6 +43,7 @@ impl LogState {
     }
 
     async fn replayed_to(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<LogState> {
+        let append_times = log.borrow().append_times_before(offset);
         let (epochs, dir, segments) = {
             let mut log = log.borrow_mut();
             let epochs = log.leader_epochs().before(offset);
@@ -51,7 +55,7 @@ impl LogState {
                         producers.apply(&batch, batch.base_offset());
                     }
                 }
-                return Ok(LogState { epochs, producers: producers.at_log_end() });
+                return Ok(LogState { epochs, producers: producers.at_log_end(), append_times });
             }
             let count = log.segments().partition_point(|segment| segment.base_offset <= offset);
             (epochs, log.dir().clone(), log.segments()[..count].to_vec())
@@ -62,7 +66,7 @@ impl LogState {
             return Err(io::Error::other(format!("the records before offset {offset} are corrupt or deleted")));
         }
         producers.revoked = log.borrow_mut().producers().revoked_before(offset);
-        Ok(LogState { epochs, producers })
+        Ok(LogState { epochs, producers, append_times })
     }
 
     /// Returns the state before `offset` for a follower, if the earlier records are deleted from both tiers.
@@ -71,7 +75,11 @@ impl LogState {
     /// omits the transactions that have ended since `offset`. The follower receives their markers.
     pub(crate) fn after_deletion(log: &mut Log, offset: i64) -> LogState {
         let decided = log.bounds().decided;
-        LogState { epochs: log.leader_epochs().before(offset), producers: log.producers().before(offset, decided) }
+        LogState {
+            epochs: log.leader_epochs().before(offset),
+            producers: log.producers().before(offset, decided),
+            ..LogState::default()
+        }
     }
 
     /// Iterates over the open transactions, as the producer id and the offsets of the first and the last record.
@@ -83,13 +91,17 @@ impl LogState {
         let mut out = Vec::new();
         self.epochs.encode(&mut out);
         self.producers.encode(&mut out);
+        self.append_times.encode(&mut out);
         out.into()
     }
 
     /// Returns `None` if `bytes` are malformed.
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<LogState> {
-        let state =
-            LogState { epochs: LeaderEpochs::decode(&mut bytes)?, producers: ProducerChanges::decode(&mut bytes)? };
+        let state = LogState {
+            epochs: LeaderEpochs::decode(&mut bytes)?,
+            producers: ProducerChanges::decode(&mut bytes)?,
+            append_times: AppendTimes::decode(&mut bytes)?,
+        };
         bytes.is_empty().then_some(state)
     }
 }

@@ -115,7 +115,7 @@ async fn reset_locked(context: &TruncationContext<'_>, log: &SharedLog, start: i
         let guard = drain::lock(log, context.slots).await;
         let is_done = is_quiescent();
         if is_done && !log.borrow().is_deleted() {
-            log.borrow_mut().reset(start, state.epochs.clone(), state.producers.clone());
+            log.borrow_mut().reset(start, state.epochs.clone(), state.producers.clone(), &state.append_times);
             context.opened.invalidate(log.borrow().id);
         }
         drain::unlock(guard, context.slots);

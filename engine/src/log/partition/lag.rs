@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::Log;
-use crate::log::recovery::append_times::TimeSpan;
+use crate::log::recovery::append_times::{AppendTimes, TimeSpan};
 use crate::memory::Loan;
 
 /// The time since a record was appended.
@@ -32,6 +32,17 @@ impl Log {
         let of_index = times.within(offset..i64::MAX).first().map(|span| span.first_s);
         let later_ms = of_segment.into_iter().chain(of_index).min().map_or(now_ms, |second| i64::from(second) * 1000);
         RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
+    }
+
+    /// Returns the first offset that may have been appended at or after `time_ms`, or the high watermark.
+    pub(crate) fn first_offset_since(&self, time_ms: i64) -> i64 {
+        let found = self.append_times.times().first_offset_since(time_ms);
+        found.unwrap_or_else(|| self.earliest_offset()).min(self.committed_end())
+    }
+
+    /// Returns the append times of the records below `offset`.
+    pub(in crate::log) fn append_times_before(&self, offset: i64) -> AppendTimes {
+        self.append_times.times().before(offset)
     }
 
     /// Returns the offset from which every offset holds a record, and not a marker, a gap or an aborted record.

@@ -39,7 +39,7 @@ use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::{CompletedTransaction, ProducerStates};
-use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
+use crate::log::recovery::append_times::{AppendTimeIndex, AppendTimes, TimeSpan};
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
@@ -1241,11 +1241,18 @@ impl Log {
         self.check_ends();
     }
 
-    /// Empties the log and restarts it at offset `start`, with the leader `epochs` and `producers` before that offset.
+    /// Empties the log and restarts it at offset `start`, with the leader `epochs`, `producers` and `append_times`
+    /// before that offset.
     ///
     /// The log's old entries remain in the write-ahead journal, each tagged with an epoch. This increments that epoch,
     /// so that crash recovery ignores them once a checkpoint has saved the reset.
-    pub(in crate::log) fn reset(&mut self, start: i64, epochs: LeaderEpochs, producers: ProducerChanges) {
+    pub(in crate::log) fn reset(
+        &mut self,
+        start: i64,
+        epochs: LeaderEpochs,
+        producers: ProducerChanges,
+        append_times: &AppendTimes,
+    ) {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is reset",
@@ -1258,7 +1265,7 @@ impl Log {
         (self.log_start_offset, self.pending_start_offset, self.drained_end_offset) = (start, start, start);
         (self.tail, self.corrupt_ranges, self.bounds) = Default::default();
         self.epochs = epochs;
-        self.append_times.truncate(0);
+        self.append_times.reset(append_times, start);
         self.producers.reset_to(producers);
         self.suspended = false;
         self.rebuild_state_to(start);

@@ -75,6 +75,20 @@ impl AppendTimes {
         &self.spans[from..to.max(from)]
     }
 
+    /// Returns the first offset that may have been appended at or after `time_ms`, or the end of the index. Returns
+    /// `None` if that offset may be older than the index.
+    pub(crate) fn first_offset_since(&self, time_ms: i64) -> Option<i64> {
+        let older = self.spans.iter().take_while(|span| i64::from(span.last_s) * 1000 < time_ms).count();
+        (older > 0).then(|| self.spans.get(older).map_or(self.end, |span| span.offset))
+    }
+
+    /// Returns the part of the index below `offset`.
+    pub(crate) fn before(&self, offset: i64) -> AppendTimes {
+        let mut times = AppendTimes { markers_end: self.markers_end.min(offset), ..self.clone() };
+        times.truncate(offset);
+        times
+    }
+
     /// Forgets the offsets from `end` on.
     pub(crate) fn truncate(&mut self, end: i64) {
         if end < self.end {
@@ -97,7 +111,7 @@ impl AppendTimes {
         });
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i64_le(self.end);
         out.put_i64_le(self.markers_end);
         out.put_u32_le(self.spans.len() as u32);
@@ -109,7 +123,7 @@ impl AppendTimes {
     }
 
     /// Returns `None` if the data is malformed.
-    pub(super) fn decode(bytes: &mut &[u8]) -> Option<AppendTimes> {
+    pub(in crate::log) fn decode(bytes: &mut &[u8]) -> Option<AppendTimes> {
         let (end, markers_end) = (bytes.try_get_i64_le().ok()?, bytes.try_get_i64_le().ok()?);
         let count = bytes.try_get_u32_le().ok()?;
         let span = |_| {
@@ -174,6 +188,14 @@ impl AppendTimeIndex {
             let offset = if continues { self.times.end } else { span.offset };
             self.record(TimeSpan { offset, ..*span }, spans.get(index + 1).map_or(end, |next| next.offset.min(end)));
         }
+    }
+
+    /// Replaces the contents with `times`, for a log that restarts at offset `start`.
+    pub(crate) fn reset(&mut self, times: &AppendTimes, start: i64) {
+        self.truncate(0);
+        self.adopt(&times.spans, times.end.min(start));
+        // Without an index, any earlier record may be a marker.
+        self.times.markers_end = if times.is_empty() { start } else { times.markers_end };
     }
 
     pub(crate) fn record_marker(&mut self, offset: i64) {

@@ -335,6 +335,28 @@ pub fn number(name: &str, settings: &BTreeMap<String, String>, broker: &BrokerVa
     value.max(broker.known_number(min).unwrap_or(value)).min(broker.known_number(max).unwrap_or(i64::MAX))
 }
 
+/// The value of the group config `share.auto.offset.reset`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShareOffsetReset {
+    Latest,
+    Earliest,
+    /// The first record whose timestamp is at most this many milliseconds old.
+    ByDuration(i64),
+}
+
+impl ShareOffsetReset {
+    /// Returns the value that applies to `group`.
+    pub(crate) fn of(image: &crate::metadata::MetadataImage, group: &str) -> ShareOffsetReset {
+        let value = image.resource_config(ResourceKind::Group, group).and_then(|it| it.get("share.auto.offset.reset"));
+        let value = value.map_or("latest", |value| value.trim());
+        match value.strip_prefix("by_duration:").and_then(super::duration_ms) {
+            Some(ms) => ShareOffsetReset::ByDuration(ms),
+            None if value == "earliest" => ShareOffsetReset::Earliest,
+            None => ShareOffsetReset::Latest,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,7 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
 use crate::shard::message::{
-    EndTransactionMarker, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, ReclaimPart,
+    EndTransactionMarker, LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, ReclaimPart,
     RepairRange, Reply, Request, SharePartitionIds,
 };
 
@@ -43,7 +43,7 @@ pub(super) enum RpcRequest {
     ListOffsets(Vec<ListOffset>),
     AcquireFollowerRate(u64),
     AcquireMoveRate(u64),
-    Lag(Vec<(PartitionId, i64)>),
+    Lag(Vec<(PartitionId, LagOrigin)>),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -196,7 +196,8 @@ impl RpcResponse {
 fields!(LogStateRequest { id, leader_epoch, offset });
 fields!(ListOffset { id, current_leader_epoch, timestamp, read_committed, allow_follower });
 fields!(ListedOffset { error, timestamp, offset, leader_epoch });
-fields!(PartitionLag { start, stable_end, end, age_ms, is_estimate, retention_ratio });
+variants!(LagOrigin { 1 => Offset(offset), 2 => Age(age_ms) });
+fields!(PartitionLag { offset, start, stable_end, end, age_ms, is_estimate, retention_ratio });
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });
@@ -211,6 +212,7 @@ variants!(ShareAction {
     3 => Write { state_epoch, leader_epoch, start_offset, batches, #[since(V4)] completed },
     4 => Delete { newest_epoch },
     5 => Summarize,
+    6 => Create { state_epoch, start_offset },
 });
 variants!(ShareReply { 1 => Done(result), 2 => Read(result), 3 => Summary(result) });
 fields!(ShareRead { state_epoch, start_offset, batches });

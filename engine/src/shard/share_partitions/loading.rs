@@ -1,4 +1,6 @@
-//! Loads a share partition's state from the share coordinator, and chooses the start offset for a new group.
+//! Loads a share partition's state from the share coordinator, and chooses a start offset if it has none.
+//!
+//! Invariant: the start offset is durable before the share partition serves a fetch.
 
 use std::rc::Rc;
 
@@ -7,8 +9,7 @@ use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply
 use crate::coordinator::{self, SHARE_TOPIC, partition_of};
 use crate::io::Class;
 use crate::limits::{SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
-use crate::metadata::configs::duration_ms;
-use crate::metadata::configs::resource_configs::ResourceKind;
+use crate::metadata::configs::resource_configs::ShareOffsetReset;
 use crate::protocol::ErrorCode;
 use crate::shard::message::{ListOffset, PartitionId, Reply, Request};
 use crate::sharing::partition::SharePartition;
@@ -76,42 +77,46 @@ impl Shares {
             ?read,
             "read share partition state"
         );
-        let start = match read.start_offset {
-            ..0 => self.first_share_offset(id, group).await?,
-            known => known,
-        };
-        Ok(SharePartition::load(read.state_epoch, start, read.start_offset >= 0, &read.batches))
+        if read.start_offset >= 0 {
+            return Ok(SharePartition::load(read.state_epoch, read.start_offset, &read.batches));
+        }
+        let start_offset = self.first_share_offset(id, group).await?;
+        let machine = SharePartition::load(read.state_epoch, start_offset, &read.batches);
+        if planted!(ShareStartOnlyInMemory) {
+            return Ok(machine);
+        }
+        let state_epoch = read.state_epoch;
+        let write =
+            || ShareAction::Write { state_epoch, leader_epoch, start_offset, batches: Vec::new(), completed: Some(0) };
+        match self.call_share_coordinator(id, group, write).await? {
+            ShareReply::Done(result) => result.map(|()| machine).map_err(|rejection| rejection.0),
+            other => unreachable!("unexpected share coordinator reply to a write: {other:?}"),
+        }
     }
 
     /// Returns the start offset for a group that has none yet, according to `share.auto.offset.reset`.
     async fn first_share_offset(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<i64, ErrorCode> {
-        let image = self.context.image.borrow().clone();
-        let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned()));
-        let reset = settings.and_then(|settings| settings.get("share.auto.offset.reset"));
-        let reset = reset.map_or("latest", |reset| reset.trim());
-        let timestamp = match reset.strip_prefix("by_duration:").and_then(duration_ms) {
-            Some(duration) => self.context.io.wall_clock_ms().saturating_sub(duration).max(0),
-            None if reset == "earliest" => -2,
-            None => -1,
+        let list = async |timestamp| {
+            let part =
+                ListOffset { id, current_leader_epoch: -1, timestamp, read_committed: false, allow_follower: false };
+            let listed = self.fetcher.list_offset(&part).await;
+            if listed.error.is_error() { Err(listed.error) } else { Ok(listed.offset) }
         };
-        let part = |timestamp| ListOffset {
-            id,
-            current_leader_epoch: -1,
-            timestamp,
-            read_committed: false,
-            allow_follower: false,
-        };
-        // The end comes first, because records may arrive during a search, which can take as long as an outage of the
-        // store.
-        let end = self.fetcher.list_offset(&part(-1)).await;
-        let mut listed = self.fetcher.list_offset(&part(timestamp)).await;
-        while listed.error == ErrorCode::RequestTimedOut && !self.context.is_shutting_down() {
-            listed = self.fetcher.list_offset(&part(timestamp)).await;
-        }
-        let listed = if listed.error == ErrorCode::None && listed.offset < 0 { end } else { listed };
-        match listed.error {
-            ErrorCode::None => Ok(listed.offset),
-            error => Err(error),
+        match ShareOffsetReset::of(&self.context.image(), group) {
+            ShareOffsetReset::Latest => list(-1).await,
+            ShareOffsetReset::Earliest => list(-2).await,
+            ShareOffsetReset::ByDuration(ms) => {
+                // The end is read first, so that records that arrive during the search are not skipped.
+                let end = list(-1).await?;
+                let timestamp = self.context.io.wall_clock_ms().saturating_sub(ms).max(0);
+                loop {
+                    match list(timestamp).await {
+                        // The search outlasts an outage of the store, so that the timestamp stays the same.
+                        Err(ErrorCode::RequestTimedOut) if !self.context.is_shutting_down() => {}
+                        found => return found.map(|offset| if offset < 0 { end } else { offset }),
+                    }
+                }
+            }
         }
     }
 
@@ -157,7 +162,7 @@ impl Shares {
     }
 }
 
-/// Maps an error from the share coordinator to the error returned to share group members.
+/// Maps an error from the share coordinator or the log to the error returned to share group members.
 pub(super) fn to_member_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress => {
@@ -165,6 +170,8 @@ pub(super) fn to_member_error(error: ErrorCode) -> ErrorCode {
         }
         ErrorCode::GroupIdNotFound | ErrorCode::UnknownTopicOrPartition => error,
         ErrorCode::FencedLeaderEpoch | ErrorCode::FencedStateEpoch => ErrorCode::NotLeaderOrFollower,
+        // The lookup of the start offset has failed, for example during a change of the leader.
+        _ if error.retriable() => ErrorCode::NotLeaderOrFollower,
         _ => ErrorCode::UnknownServerError,
     }
 }

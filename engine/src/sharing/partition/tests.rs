@@ -13,7 +13,7 @@ fn spans(of: &[(i64, i64)]) -> Vec<Span> {
 }
 
 fn new() -> SharePartition {
-    SharePartition::load(1, 0, true, &[])
+    SharePartition::load(1, 0, &[])
 }
 
 /// Acquires from `batches` as if they had been read at `next_fetch_offset`.
@@ -229,13 +229,13 @@ fn load_restores_state_and_gaps() {
         delivery_count,
     };
     let recorded = [batch(15, 19, 0, 1), batch(5, 9, 2, 1), batch(10, 12, 4, 3)];
-    let mut state = SharePartition::load(7, 0, true, &recorded);
+    let mut state = SharePartition::load(7, 0, &recorded);
     assert_eq!((state.start, state.next_fetch_offset(), state.state_epoch), (0, 0, 7));
     // Offsets 0 to 4, 13 and 14 were acquired when the broker stopped.
     assert_eq!(acquire(&mut state, &[(0, 9), (10, 19), (20, 24)]), [(0, 4, 1), (13, 14, 1), (15, 19, 2), (20, 24, 1)]);
     acknowledge(&mut state, 0, 4, &[1]);
     assert_eq!(state.start, 13);
-    let done = SharePartition::load(1, 0, true, &[batch(0, 9, 2, 1)]);
+    let done = SharePartition::load(1, 0, &[batch(0, 9, 2, 1)]);
     assert_eq!((done.start, done.next_fetch_offset()), (10, 10));
 }
 
@@ -243,7 +243,7 @@ fn load_restores_state_and_gaps() {
 fn offsets_missing_from_log_are_skipped() {
     let recorded =
         read_share_group_state::StateBatch { first_offset: 5, last_offset: 9, delivery_state: 0, delivery_count: 1 };
-    let mut state = SharePartition::load(1, 0, true, &[recorded]);
+    let mut state = SharePartition::load(1, 0, &[recorded]);
     // The log no longer has offsets 0 to 7.
     assert_eq!(acquire(&mut state, &[(8, 11)]), [(8, 8, 2), (9, 9, 2), (10, 11, 1)]);
     assert_eq!(state.start, 8);
@@ -393,16 +393,6 @@ fn release_by_connection_keeps_other_locks() {
     acquire_on(&mut state, 5, 2);
     let freed = state.release("m", Some(1), &CONFIG).expect("the member acquired records on connection 1");
     assert_eq!(freed.batches.iter().map(|batch| (batch.first_offset, batch.last_offset)).collect::<Vec<_>>(), [(0, 4)]);
-}
-
-#[test]
-fn unpersisted_start_offset_prevents_unloading() {
-    let mut state = SharePartition::load(1, 100, false, &[]);
-    assert!(!state.is_idle(), "unloading would lose the unpersisted start offset");
-    acquire_as(&mut state, 0, "m", &[(100, 104)], 1000);
-    let write = state.release("m", None, &CONFIG).expect("the member had acquired records");
-    state.on_write_succeeded(write.number);
-    assert!(state.is_idle());
 }
 
 fn acquire_exactly(

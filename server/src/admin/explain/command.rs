@@ -58,7 +58,7 @@ pub(crate) enum Command {
     DeleteGroup(String),
     DeleteGroupOffsets(String, String),
     /// Moves a group's offset in one partition to a position such as `earliest` or `+1`.
-    Seek(String, TopicPartition, &'static str),
+    Seek(String, TopicPartition, String),
     AbortTransaction(String),
     AbortProducer(TopicPartition, i64),
     FindHanging(String),

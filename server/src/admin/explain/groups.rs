@@ -69,10 +69,16 @@ fn caused_by(effect: Finding, cause: Finding) -> Finding {
 /// Returns a phrase such as `48,210 records, the oldest from 41 s ago`.
 fn backlog(partitions: &[&GroupPartition]) -> String {
     let records = count(partitions.iter().filter_map(|it| it.lag).sum::<i64>(), "record");
-    match partitions.iter().filter_map(|it| it.age_ms).max() {
+    let lag = match partitions.iter().filter_map(|it| it.age_ms).max() {
         Some(ms) => format!("{records}, the oldest from {} ago", millis(ms)),
         None => records,
-    }
+    };
+    format!("{lag}{}", not_started(partitions.iter().map(|it| it.not_started).sum()))
+}
+
+/// Returns a phrase to append to one about the lag, if older `records` are not started.
+fn not_started(records: i64) -> String {
+    if records == 0 { String::new() } else { format!(", with {} not started", count(records, "older record")) }
 }
 
 fn retention_risk(partitions: &[&GroupPartition]) -> Option<String> {
@@ -100,7 +106,7 @@ impl Group<'_> {
         for partition in &self.current.partitions {
             match self.blocker(partition) {
                 Some(cause) => blocking.push(cause),
-                None if partition.committed.zip(partition.start).is_some_and(|(at, start)| at < start) => {
+                None if partition.lag_from.zip(partition.start).is_some_and(|(at, start)| at < start) => {
                     deleted.push(partition)
                 }
                 None => waiting.extend(has_backlog(partition).then_some(partition)),
@@ -159,7 +165,7 @@ impl Group<'_> {
         }
         // The group may also read uncommitted records, but then it does not wait exactly there.
         let stable_end = partition.state.transactions.first()?.start_offset;
-        let is_waiting = own.committed.is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
+        let is_waiting = own.committed.or(own.lag_from).is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
         partition.transactions().into_iter().next().filter(|_| is_waiting)
     }
 
@@ -177,9 +183,9 @@ impl Group<'_> {
 
     fn offsets_deleted(&self, partitions: &[&GroupPartition]) -> Option<Finding> {
         let (first, name) = (partitions.first()?, self.name);
-        let missed: i64 = partitions.iter().filter_map(|it| Some(it.start? - it.committed?)).sum();
+        let missed: i64 = partitions.iter().filter_map(|it| Some(it.start? - it.lag_from?)).sum();
         let summary = format!("Group {name} has missed {}, deleted before it committed them.", count(missed, "record"));
-        let (id, committed, start) = (id_of(first), number(first.committed?), number(first.start?));
+        let (id, committed, start) = (id_of(first), number(first.lag_from?), number(first.start?));
         let others = (partitions.len() > 1)
             .then(|| format!("The same applies to {}.", join(partitions[1..].iter().map(|it| id_of(it)))));
         let finding = Finding::new(Cause::OffsetsDeleted, summary)
@@ -190,7 +196,7 @@ impl Group<'_> {
             .details(others);
         let stop = if self.current.members.is_empty() { "" } else { "stop the members, and " };
         let action = format!("{stop}continue at the oldest remaining record");
-        Some(finding.step(action, Command::Seek(name.to_owned(), id, "earliest")))
+        Some(finding.step(action, Command::Seek(name.to_owned(), id, "earliest".to_owned())))
     }
 
     fn rebalance(&self, waiting: &[&GroupPartition]) -> Finding {
@@ -240,24 +246,33 @@ impl Group<'_> {
     }
 
     fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition]) -> Finding {
-        let (name, id, offset) = (self.name, id_of(partitions[0]), partitions[0].committed.unwrap_or(0));
+        let (name, id) = (self.name, id_of(partitions[0]));
+        // Without a commit, a member that has not skipped the older records is at the start of the log.
+        let offset = partitions[0].committed.or(partitions[0].start).unwrap_or(0);
+        let next = if partitions[0].committed.is_some() { "+1".to_owned() } else { (offset + 1).to_string() };
+        let position = (partitions[0].committed.is_none() && partitions[0].not_started > 0).then(|| {
+            let latest = number(partitions[0].lag_from.unwrap_or(0));
+            format!("It has no offset in {id}. With auto.offset.reset=latest, it began at offset {latest} or later.")
+        });
         let (names, observed) = (join(partitions.iter().map(|it| id_of(it))), duration(self.facts.observed));
         let summary =
             format!("Member {} of group {name} is stuck: it has not committed {names} in {observed}.", label(member));
         Finding::new(Cause::MemberStuck, summary)
             .detail(format!("Its lag is {}.", backlog(partitions)))
             .detail("It still sends heartbeats, so it keeps its partitions. It may be blocked, or retry one record.")
+            .details(position)
             .details(retention_risk(partitions))
             .step("read the member's log, and look at its next record", Command::ReadRecord(id.clone(), offset))
-            .step("to skip that record, stop the members and move the offset", Command::Seek(name.to_owned(), id, "+1"))
+            .step("to skip that record, stop the members and move the offset", Command::Seek(name.to_owned(), id, next))
     }
 
     fn unassigned(&self, partitions: &[&GroupPartition]) -> Finding {
         let (name, names) = (self.name, join(partitions.iter().map(|it| id_of(it))));
         let topic = &partitions[0].topic;
+        let offsets = if partitions[0].committed.is_some() { "offsets there" } else { "offsets in that topic" };
         Finding::new(
             Cause::UnassignedPartitions,
-            format!("No member of group {name} reads {names}, although it has offsets there."),
+            format!("No member of group {name} reads {names}, although it has {offsets}."),
         )
         .detail(format!("The lag there is {}.", backlog(partitions)))
         .step("check the subscriptions of the members", Command::DescribeGroup(name.to_owned()))
@@ -274,9 +289,7 @@ impl Group<'_> {
         let records_per_s = (lag - earlier).abs() as f64 / self.facts.observed.as_secs_f64();
         self.current.trend.unwrap_or_else(|| match lag.cmp(&earlier) {
             std::cmp::Ordering::Greater => LagTrend::Rising { records_per_s },
-            std::cmp::Ordering::Less => {
-                LagTrend::Falling { records_per_s, caught_up_in_ms: (lag as f64 / records_per_s * 1e3) as u64 }
-            }
+            std::cmp::Ordering::Less => LagTrend::falling(records_per_s, lag, self.current.not_started),
             std::cmp::Ordering::Equal => LagTrend::Steady,
         })
     }
@@ -291,10 +304,11 @@ impl Group<'_> {
                 format!("Group {name} is falling behind: its lag rises by {}.", rate(records_per_s)),
             ),
             LagTrend::Falling { records_per_s, caught_up_in_ms } => {
-                let (rate, time) = (rate(records_per_s), about(caught_up_in_ms as f64 / 1e3));
+                let rate = rate(records_per_s);
+                let forecast = caught_up_in_ms.map(|ms| format!(", and is gone in {}", about(ms as f64 / 1e3)));
                 Finding::new(
                     Cause::LagFalling,
-                    format!("Group {name} is catching up: its lag falls by {rate}, and is gone in {time}."),
+                    format!("Group {name} is catching up: its lag falls by {rate}{}.", forecast.unwrap_or_default()),
                 )
             }
             LagTrend::Steady => {
@@ -355,7 +369,9 @@ pub(super) fn describe_healthy(group: &GroupDescription) -> String {
         () if group.partitions.iter().all(|it| it.lag.is_none()) => {
             format!("Group {name} has {members} and no committed offsets.")
         }
-        () if waiting.is_empty() => format!("Group {name} is healthy: it has {members} and no lag."),
+        () if waiting.is_empty() => {
+            format!("Group {name} is healthy: it has {members} and no lag{}.", not_started(group.not_started))
+        }
         () => format!("Group {name} is healthy: it has {members} and a lag of {}.", backlog(&waiting)),
     }
 }

@@ -175,6 +175,7 @@ fn kafka_group(state: &str, committed: i64, end: i64) -> GroupDescription {
         }],
         partitions: vec![partition],
         lag: None,
+        not_started: 0,
         age_ms: None,
         trend: None,
         error: None,

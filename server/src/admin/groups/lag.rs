@@ -1,25 +1,25 @@
-//! Measures the lag of groups at the partition leaders, and its trend.
+//! Gets the lag of groups and its trend from their coordinators.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::node::group_lag::{LagRequest, LagResponse, MAX_BODY_BYTES, MAX_OFFSETS};
-use engine::protocol::ApiKey;
-use engine::shard::message::PartitionLag;
+use engine::node::group_lag::{Backlog, GroupPartitionLag, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS};
+use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::groups::LagChange;
 use serde::Serialize;
 
 use super::{GroupDescription, GroupKind, GroupPartition};
+use crate::admin::clock::Backoff;
 use crate::admin::offsets::OffsetSpec;
-use crate::admin::routing::omitted;
-use crate::admin::{AdminClient, AdminResult, ErrorKind, Results, Target, TopicPartition, check_resource};
+use crate::admin::routing::{ELECTION_WAIT, omitted};
+use crate::admin::{
+    AdminClient, AdminResult, CoordinatorType, ErrorKind, Results, Target, TopicPartition, check_resource,
+};
 
 /// The default `auto.commit.interval.ms`. The lag of a consumer that keeps up varies by the records of this time.
 const COMMIT_INTERVAL_MS: f64 = 5_000.0;
-/// The most JSON bytes of one offset in a request, and of a topic's entry without its name.
-const OFFSET_BYTES: usize = 40;
-/// Stands for a missing committed offset. Its lag is not used, but the partition's offsets are.
-const NO_OFFSET: i64 = i64::MAX;
+/// The most JSON bytes of a request without its group ids.
+const REQUEST_OVERHEAD_BYTES: usize = 128;
 
 /// The direction in which a group's lag is changing.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -27,13 +27,25 @@ const NO_OFFSET: i64 = i64::MAX;
 #[serde(tag = "direction", rename_all = "snake_case")]
 pub(crate) enum LagTrend {
     Steady,
-    Rising { records_per_s: f64 },
-    Falling { records_per_s: f64, caught_up_in_ms: u64 },
+    Rising {
+        records_per_s: f64,
+    },
+    Falling {
+        records_per_s: f64,
+        /// Null while records are not started, because the group may or may not read them.
+        caught_up_in_ms: Option<u64>,
+    },
 }
 
 impl LagTrend {
+    /// Returns the trend of a `lag` that falls by `records_per_s`, in a group with `not_started` older records.
+    pub(crate) fn falling(records_per_s: f64, lag: i64, not_started: i64) -> LagTrend {
+        let caught_up_in_ms = (not_started == 0).then_some((lag as f64 * 1000.0 / records_per_s) as u64);
+        LagTrend::Falling { records_per_s, caught_up_in_ms }
+    }
+
     /// Returns the trend of a group that is `lag` records behind, from the `changes` in its topics.
-    fn of(changes: &[LagChange], lag: i64) -> Option<LagTrend> {
+    fn of(changes: &[LagChange], lag: i64, not_started: i64) -> Option<LagTrend> {
         let (mut growth, mut noise) = (0.0, 0.0);
         for change in changes {
             let window_ms = change.window_ms.max(1) as f64;
@@ -44,10 +56,7 @@ impl LagTrend {
             () if changes.is_empty() || lag <= 0 => None,
             () if growth.abs() <= noise => Some(LagTrend::Steady),
             () if growth > 0.0 => Some(LagTrend::Rising { records_per_s: growth }),
-            () => Some(LagTrend::Falling {
-                records_per_s: -growth,
-                caught_up_in_ms: (lag as f64 * 1000.0 / -growth) as u64,
-            }),
+            () => Some(LagTrend::falling(-growth, lag, not_started)),
         }
     }
 
@@ -60,86 +69,111 @@ impl LagTrend {
             let (produced, growth) = (end.saturating_sub(*earlier_end), lag.max(0) - earlier_lag.max(&0));
             Some(LagChange { window_ms: elapsed.as_millis() as u64, produced, growth })
         });
-        LagTrend::of(&Vec::from_iter(changes), after.lag?)
+        LagTrend::of(&Vec::from_iter(changes), after.lag?, after.not_started)
     }
 }
 
-/// The offsets of one partition that groups have committed, with the lag at each.
-type Lags = BTreeMap<i64, PartitionLag>;
+/// A coordinator's report on the partitions of one group.
+type Lags = BTreeMap<TopicPartition, GroupPartitionLag>;
+
+/// Returns true if a partition's lag may be known soon, for example after a change of its leader.
+fn is_transient(lag: &GroupPartitionLag) -> bool {
+    lag.backlog.err().and_then(ErrorCode::from_code).is_some_and(|error| error.retriable())
+}
 
 impl AdminClient {
-    /// Fills in the lag of `groups` and their partitions. A broker that cannot report ages is asked only for its high
-    /// watermarks.
+    /// Fills in the lag of `groups`, and adds the partitions without a committed offset. If a coordinator reports no
+    /// lag, as in Apache Kafka, the leaders are asked for their high watermarks.
     pub(crate) fn measure_lag(&self, groups: &mut [GroupDescription]) -> AdminResult<()> {
-        let mut wanted: BTreeMap<TopicPartition, BTreeSet<i64>> = BTreeMap::new();
-        for it in groups.iter().flat_map(|group| &group.partitions) {
-            wanted.entry(it.id()).or_default().insert(it.committed.unwrap_or(NO_OFFSET));
+        let mut reports = self.reported_lags(groups.iter().map(|group| group.name.clone()).collect())?;
+        for group in groups.iter_mut() {
+            match reports.remove(&group.name).unwrap_or_else(|| Err(omitted())) {
+                Ok(lags) => group.set_reported_lags(lags),
+                Err(error) if matches!(error.kind, ErrorKind::Unsupported | ErrorKind::NotFound) => {}
+                Err(error) => group.error = Some(format!("The lag is unknown: {}", error.message)),
+            }
         }
-        let lags = self.per_leader(wanted.keys().cloned(), |leader, ids| self.ask_leader(leader, ids, &wanted))?;
-        let unsupported = lags.iter().filter(|(_, it)| it.as_ref().is_err_and(|it| it.kind == ErrorKind::Unsupported));
-        let ends = self.list_offsets(unsupported.map(|(id, _)| id.clone()), OffsetSpec::Latest)?;
+        let is_unreported = |it: &GroupPartition| it.end.is_none() && it.error.is_none();
+        let unreported = groups.iter().flat_map(|group| &group.partitions).filter(|it| is_unreported(it));
+        let ends = self.list_offsets(unreported.map(GroupPartition::id), OffsetSpec::Latest)?;
         for group in groups {
-            for it in &mut group.partitions {
-                let id = it.id();
-                let lag = lags[&id].as_ref().map(|lags| lags[&it.committed.unwrap_or(NO_OFFSET)]);
-                match ends.get(&id).map_or(lag.map(|lag| lag.end), |end| end.as_ref().map(|end| end.offset)) {
-                    Ok(end) => it.set_lag(group.kind, end, lag.ok()),
+            for it in group.partitions.iter_mut().filter(|it| is_unreported(it)) {
+                match &ends[&it.id()] {
+                    Ok(end) => it.set_end(group.kind, end.offset),
                     Err(error) => it.error = Some(error.message.clone()),
                 }
             }
             let partitions = &group.partitions;
             group.lag = partitions.iter().filter_map(|it| Some(it.lag?.max(0))).reduce(i64::saturating_add);
+            group.not_started = partitions.iter().map(|it| it.not_started).fold(0, i64::saturating_add);
             group.age_ms = partitions.iter().filter_map(|it| it.age_ms).max();
             let mut failed = partitions.iter().filter_map(|it| Some((it.id(), it.error.as_ref()?)));
-            group.error = failed.next().map(|(id, error)| match failed.count() {
+            let error = failed.next().map(|(id, error)| match failed.count() {
                 0 => format!("The lag in {id} is unknown: {error}"),
                 others => format!("The lag in {id} and {others} more is unknown: {error}"),
             });
+            group.error = error.or(group.error.take());
         }
         Ok(())
     }
 
-    /// Asks `leader` for the lag at all `wanted` offsets of its partitions `ids`, in as few requests as it accepts.
-    fn ask_leader(
-        &self,
-        leader: i32,
-        ids: &[TopicPartition],
-        wanted: &BTreeMap<TopicPartition, BTreeSet<i64>>,
-    ) -> AdminResult<Results<TopicPartition, Lags>> {
-        let mut results: Results<_, _> = ids.iter().map(|id| (id.clone(), Ok(Lags::new()))).collect();
-        let mut remaining = ids.iter().flat_map(|id| wanted[id].iter().map(move |offset| (id, *offset))).peekable();
-        while remaining.peek().is_some() {
-            let (mut request, mut asked, mut bytes) = (LagRequest::default(), Vec::new(), 0);
-            // The last addition, with a topic name of 249 bytes, must still fit.
-            while let Some((id, offset)) =
-                remaining.next_if(|_| asked.len() < MAX_OFFSETS && bytes + 512 < MAX_BODY_BYTES)
-            {
-                match request.offsets.last_mut().filter(|(topic, _)| *topic == id.topic) {
-                    Some((_, offsets)) => offsets.push((id.partition, offset)),
-                    None => {
-                        request.offsets.push((id.topic.clone(), vec![(id.partition, offset)]));
-                        bytes += id.topic.len() + OFFSET_BYTES;
-                    }
-                }
-                bytes += OFFSET_BYTES;
-                asked.push((id, offset));
-            }
-            let response: LagResponse = self.read_json(Target::Broker(leader), ApiKey::CorelogLag, &request)?;
-            if response.offsets.len() != asked.len() {
-                return Err(omitted());
-            }
-            for ((id, offset), lag) in asked.into_iter().zip(response.offsets) {
-                let result = results.get_mut(id).expect("every asked partition has a result");
-                match (lag, &mut *result) {
-                    (Ok(lag), Ok(lags)) => drop(lags.insert(offset, lag)),
-                    (Ok(_), Err(_)) => {}
-                    (Err(code), _) => {
-                        *result = check_resource(ApiKey::ListOffsets, &id.topic, code, None).and(Err(omitted()))
-                    }
-                }
+    /// Returns the coordinators' reports on the groups `names`. Waits a few seconds for missing partition leaders.
+    fn reported_lags(&self, mut names: Vec<String>) -> AdminResult<Results<String, Lags>> {
+        let mut reports = Results::new();
+        let mut backoff = Backoff::new(self.timeout().min(ELECTION_WAIT));
+        loop {
+            let ask = |broker, names: &[String]| self.ask_coordinator(broker, names);
+            reports.extend(self.per_coordinator(CoordinatorType::Group, names.iter().cloned(), ask)?);
+            names.retain(|name| reports[name].as_ref().is_ok_and(|lags: &Lags| lags.values().any(is_transient)));
+            if names.is_empty() || !backoff.wait() {
+                break;
             }
         }
-        Ok(results)
+        for id in reports.values().flatten().flat_map(Lags::keys) {
+            self.reserve(3 * (id.topic.len() + size_of::<GroupPartition>()))?;
+        }
+        Ok(reports)
+    }
+
+    /// Asks the coordinator `broker` for the lag of the groups `names`, in as few requests as it accepts.
+    fn ask_coordinator(&self, broker: i32, mut names: &[String]) -> AdminResult<Results<String, Lags>> {
+        let mut reports = Results::<String, Lags>::new();
+        let mut skip = 0;
+        while !names.is_empty() {
+            let mut bytes = REQUEST_OVERHEAD_BYTES;
+            let fitting = names.iter().take(MAX_GROUPS).take_while(|name| {
+                bytes += serde_json::to_vec(name).expect("a string is serializable as JSON").len() + 1;
+                bytes <= MAX_BODY_BYTES
+            });
+            let groups = names[..fitting.count().max(1)].to_vec();
+            let request = LagRequest { groups, skip, ..LagRequest::default() };
+            let response: LagResponse = self.read_json(Target::Broker(broker), ApiKey::CorelogLag, &request)?;
+            if !(1..=request.groups.len()).contains(&response.groups.len()) {
+                return Err(omitted());
+            }
+            for (name, report) in request.groups.into_iter().zip(response.groups) {
+                let next_skip = report.as_ref().ok().and_then(|report| report.next_skip);
+                let mut lags = reports.remove(&name).and_then(Result::ok).unwrap_or_default();
+                let result = match report {
+                    Ok(report) => {
+                        for (topic, partitions) in report.topics {
+                            lags.extend(
+                                partitions.into_iter().map(|it| (TopicPartition::new(&topic, it.partition), it)),
+                            );
+                        }
+                        Ok(lags)
+                    }
+                    Err(code) => check_resource(ApiKey::OffsetFetch, &name, code, None).and(Err(omitted())),
+                };
+                reports.insert(name, result);
+                skip = next_skip.unwrap_or(0);
+                if next_skip.is_some() {
+                    break;
+                }
+                names = &names[1..];
+            }
+        }
+        Ok(reports)
     }
 
     /// Returns the trend that the group's coordinator has observed over at least two commit intervals.
@@ -149,24 +183,54 @@ impl AdminClient {
         let mut response: LagResponse =
             self.read_json(Target::Broker(group.coordinator), ApiKey::CorelogLag, &request).ok()?;
         response.changes.retain(|change| change.window_ms as f64 >= 2.0 * COMMIT_INTERVAL_MS);
-        LagTrend::of(&response.changes, lag)
+        LagTrend::of(&response.changes, lag, group.not_started)
+    }
+}
+
+impl GroupDescription {
+    fn set_reported_lags(&mut self, lags: Lags) {
+        let mut partitions = BTreeMap::from_iter(self.partitions.drain(..).map(|it| (it.id(), it)));
+        for (id, lag) in lags {
+            let checked = lag
+                .backlog
+                .or_else(|code| check_resource(ApiKey::ListOffsets, &id.topic, code, None).and(Err(omitted())));
+            let partition = partitions.entry(id).or_default();
+            match checked {
+                Ok(backlog) => partition.set_backlog(lag.committed, backlog),
+                // Below `corelog.version` 5, the coordinator cannot ask other brokers.
+                Err(error) if error.kind == ErrorKind::Unsupported => {}
+                Err(error) => partition.error = Some(error.message),
+            }
+        }
+        self.set_partitions(partitions);
     }
 }
 
 impl GroupPartition {
-    fn set_lag(&mut self, kind: GroupKind, end: i64, measured: Option<PartitionLag>) {
-        (self.end, self.start, self.stable_end) =
-            (Some(end), measured.map(|it| it.start), measured.map(|it| it.stable_end));
-        let Some(committed) = self.committed else { return };
+    fn set_backlog(&mut self, committed: Option<i64>, Backlog { records, not_started, leader }: Backlog) {
+        *self = GroupPartition {
+            committed,
+            lag_from: Some(leader.offset),
+            end: Some(leader.end),
+            lag: Some(records),
+            not_started,
+            start: Some(leader.start),
+            stable_end: Some(leader.stable_end),
+            age_ms: Some(leader.age_ms),
+            is_age_estimate: leader.is_estimate,
+            retention_ratio: Some(leader.retention_ratio),
+            error: None,
+            ..std::mem::take(self)
+        };
+    }
+
+    /// Sets the lag as Kafka's tools compute it, from the high watermark `end`.
+    fn set_end(&mut self, kind: GroupKind, end: i64) {
+        self.end = Some(end);
+        self.lag_from = self.committed;
         // A share group's lag comes with its offsets, if the broker knows it.
         let share_lag = self.lag.filter(|_| kind == GroupKind::Share);
-        self.lag = share_lag.or(Some(end.saturating_sub(committed)));
-        if let Some(measured) = measured {
-            let is_done = share_lag == Some(0);
-            self.age_ms = Some(if is_done { 0 } else { measured.age_ms });
-            self.retention_ratio = Some(if is_done { 0.0 } else { measured.retention_ratio });
-            self.is_age_estimate = measured.is_estimate && !is_done;
-        }
+        self.lag = self.committed.map(|committed| share_lag.unwrap_or(end.saturating_sub(committed)));
     }
 }
 
@@ -176,10 +240,16 @@ mod tests {
 
     #[test]
     fn the_trend_ignores_the_rhythm_of_commits() {
-        let trend = |produced, growth| LagTrend::of(&[LagChange { window_ms: 50_000, produced, growth }], 12_000);
+        let trend = |produced, growth| LagTrend::of(&[LagChange { window_ms: 50_000, produced, growth }], 12_000, 0);
         assert_eq!([trend(50_000, 4_900), trend(50_000, -4_900), trend(0, 0)], [Some(LagTrend::Steady); 3]);
         assert_eq!(trend(50_000, 50_000), Some(LagTrend::Rising { records_per_s: 1_000.0 }));
-        assert_eq!(trend(0, -5_000), Some(LagTrend::Falling { records_per_s: 100.0, caught_up_in_ms: 120_000 }));
-        assert_eq!(LagTrend::of(&[], 1), None);
+        assert_eq!(trend(0, -5_000), Some(LagTrend::Falling { records_per_s: 100.0, caught_up_in_ms: Some(120_000) }));
+        assert_eq!(LagTrend::of(&[], 1, 0), None);
+    }
+
+    #[test]
+    fn there_is_no_forecast_while_records_are_not_started() {
+        let trend = LagTrend::of(&[LagChange { window_ms: 50_000, produced: 0, growth: -5_000 }], 12_000, 1);
+        assert_eq!(trend, Some(LagTrend::Falling { records_per_s: 100.0, caught_up_in_ms: None }));
     }
 }

@@ -142,6 +142,7 @@ fn new_group(kind: GroupKind, coordinator: i32, name: &str, state: &str, assigno
         members: Vec::new(),
         partitions: Vec::new(),
         lag: None,
+        not_started: 0,
         age_ms: None,
         trend: None,
         error: None,

@@ -64,10 +64,10 @@ pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<G
 
 pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {
     let mut group = call.admin().existing_group(call.name("group"))?;
-    let mut page = query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))?;
-    group.partitions = std::mem::take(&mut page.items);
     call.admin().measure_lag(std::slice::from_mut(&mut group))?;
-    Ok(page.with_items(group.partitions, group.error))
+    let mut page = query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))?;
+    let partitions = std::mem::take(&mut page.items);
+    Ok(page.with_items(partitions, group.error))
 }
 
 pub(super) fn history(call: &Call, _: NoQuery, (): ()) -> ApiResult<Page<LagPoint>> {

@@ -16,11 +16,16 @@ const MAX_ID_BYTES: usize = 255;
 type LagValue = fn(&TopicLag) -> f64;
 
 /// The name, help text and value of each gauge with the labels `group` and `topic`.
-const LAG_GAUGES: [(&str, &str, LagValue); 4] = [
+const LAG_GAUGES: [(&str, &str, LagValue); 5] = [
     (
         "corelog_group_lag_records",
-        "Offsets from the group's committed offsets to the high watermarks, by group and topic.",
+        "Offsets after the committed offset, or else after the first subscription or commit, by group and topic.",
         |lag| lag.records as f64,
+    ),
+    (
+        "corelog_group_not_started_records",
+        "Offsets before the first subscription or commit, in partitions without a commit, by group and topic.",
+        |lag| lag.not_started as f64,
     ),
     (
         "corelog_group_lag_seconds",
@@ -57,6 +62,7 @@ fn render_lags(text: &mut Renderer<'_>, groups: &[&GroupSample], max_series: usi
     let (own, rest) = split(all, max_series, |(group, lag)| (*group, severity(lag)));
     let other = rest.into_iter().map(|(_, lag)| lag.clone()).reduce(|sum, lag| TopicLag {
         records: sum.records.saturating_add(lag.records),
+        not_started: sum.not_started.saturating_add(lag.not_started),
         age_ms: sum.age_ms.max(lag.age_ms),
         retention_ratio: sum.retention_ratio.max(lag.retention_ratio),
         unknown_partitions: sum.unknown_partitions + lag.unknown_partitions,
@@ -93,14 +99,15 @@ fn render_states(text: &mut Renderer<'_>, groups: Vec<&GroupSample>, max_series:
 }
 
 /// Renders the group metrics of kafka_exporter. The coordinator keeps no lag per partition, so
-/// `kafka_consumergroup_lag` has no `partition` label, and only its sums equal the exporter's.
+/// `kafka_consumergroup_lag` has no `partition` label, and only its sums equal the exporter's. Like the exporter, it
+/// leaves out the partitions without a commit.
 fn render_exporter_names(text: &mut Renderer<'_>, groups: &[&GroupSample], max_series: usize) {
     let all = groups.iter().flat_map(|group| group.topics.iter().map(|lag| (&*group.id, lag))).collect();
     let (lags, _) = split(all, max_series, |(group, lag)| (*group, severity(lag)));
     for name in ["kafka_consumergroup_lag", "kafka_consumergroup_lag_sum"] {
         text.family(name, "gauge", "Lag in offsets, summed over the partitions of the topic.");
         for (group, lag) in &lags {
-            text.sample(name, &labels(&[("consumergroup", group), ("topic", &lag.topic)]), lag.records);
+            text.sample(name, &labels(&[("consumergroup", group), ("topic", &lag.topic)]), lag.records_after_commits);
         }
     }
     let name = "kafka_consumergroup_members";
@@ -130,7 +137,13 @@ fn split<'a, T, S: Ord>(all: Vec<T>, max_series: usize, key: impl Fn(&T) -> (&'a
 /// Returns a group with one topic, for examples.
 #[cfg(test)]
 pub(super) fn example(id: &str, records: u64) -> GroupSample {
-    let lag = TopicLag { topic: "t".to_owned(), records, age_ms: 500 * records, ..TopicLag::default() };
+    let lag = TopicLag {
+        topic: "t".to_owned(),
+        records,
+        records_after_commits: records,
+        age_ms: 500 * records,
+        ..TopicLag::default()
+    };
     GroupSample { id: id.into(), state: "Stable", members: 2, epoch: 1, topics: vec![lag] }
 }
 

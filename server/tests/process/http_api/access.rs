@@ -340,7 +340,7 @@ fn a_permission_on_one_resource_reveals_no_other() {
     ada.get("groups/secret-group-idle/offsets/preview?to=latest&topic=secret-topic").expect_problem(403, "Describe");
     let changes = json!({ "changes": [{ "topic": "secret-topic", "partition": 0, "old": null, "new": 2 }] });
     ada.send("PATCH", "groups/secret-group-idle/offsets", changes).expect_problem(403, "permission-denied");
-    assert_eq!(column(&admin.all_pages("groups/secret-group-idle/offsets?limit=9"), "committed"), json!([1]));
+    assert_eq!(column(&admin.all_pages("groups/secret-group-idle/offsets?limit=9"), "committed"), json!([1, null]));
 
     // The topic, but neither its records nor its groups.
     admin.allow("eve", "describe", "topic", "secret-topic");

@@ -78,7 +78,7 @@ impl Timeline<'_> {
     fn lag(&self, offset: usize) -> PartitionLag {
         self.client.retry(async move |_, router, partition_id| {
             let offsets = vec![(partition_id.0.name().to_owned(), vec![(0, offset as i64)])];
-            let body = serde_json::to_vec(&LagRequest { offsets, group: None }).expect("JSON").into();
+            let body = serde_json::to_vec(&LagRequest { offsets, ..LagRequest::default() }).expect("JSON").into();
             let reply = router.request(router.partition(partition_id)?.leader, CorelogLagRequest { body }, 0).await?;
             let response: LagResponse =
                 serde_json::from_slice(&reply.message::<CorelogLagResponse<'_>>().body).expect("JSON");
@@ -289,5 +289,25 @@ fn the_coordinator_alone_publishes_lag_trend_and_deleted_records() {
         timeline.client.kill(&timeline.client.cluster.brokers()[leader[0] as usize - 1]);
         timeline.wait(9);
         assert_eq!(timeline.published().1.unknown_partitions, 1);
+    });
+}
+
+#[test]
+fn lag_without_a_commit_survives_the_loss_of_the_leader_and_the_coordinator() {
+    with_timeline(Topic::Kept, &[2], |timeline, nemesis| {
+        let brokers = timeline.client.cluster.brokers();
+        timeline.produce_and_wait(&[0, 0, 5]);
+        // The leader cannot tell the end of its log at the time of the commit. An offset of −1 is no position.
+        timeline.client.kill(&brokers[1]);
+        timeline.commit(-1);
+        nemesis.start_all();
+        timeline.produce_and_wait(&[0, 0]);
+        timeline.client.move_to(&[2, 3, 1], 3);
+        timeline.wait(11);
+        let (coordinator, lag) = timeline.published();
+        assert_eq!((lag.records, lag.unknown_partitions), (2, 0));
+        timeline.restart(coordinator, false);
+        timeline.produce_and_wait(&[15]);
+        assert_eq!(timeline.published().1.records, 3);
     });
 }

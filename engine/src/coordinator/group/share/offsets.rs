@@ -54,9 +54,16 @@ pub struct Initialization {
     /// The epoch to store with the partitions' new delivery state. The share coordinator uses it to reject outdated
     /// requests.
     pub state_epoch: i32,
-    /// The offset at which the share group starts consuming, by topic id and partition. −1 leaves the choice to the
-    /// partition leader.
+    /// The offset at which the share group starts consuming, by topic id and partition. It is −1 if the offset has
+    /// yet to be chosen.
     pub partitions: BTreeMap<Uuid, BTreeMap<i32, i64>>,
+}
+
+impl Initialization {
+    /// Returns the topic id and index of each partition, with its start offset.
+    pub(crate) fn start_offsets(&self) -> impl Iterator<Item = ((Uuid, i32), i64)> {
+        self.partitions.iter().flat_map(|(topic, all)| all.iter().map(|(index, start)| ((*topic, *index), *start)))
+    }
 }
 
 /// A request for the share coordinator to delete a share group's delivery state for some partitions.
@@ -167,6 +174,12 @@ impl ShareGroup {
     pub(crate) fn initialized_partitions(&self) -> Assignment {
         let known = self.partitions.iter().flat_map(|known| &known.initialized);
         known.map(|(topic, known)| (*topic, known.partitions.clone())).collect()
+    }
+
+    /// Returns the names of the topics in which the group has delivery state, or is getting it.
+    pub(crate) fn topics_with_state(&self) -> impl Iterator<Item = &str> {
+        let known = self.partitions.iter().flat_map(|it| it.initialized.values().chain(it.initializing.values()));
+        known.map(|topic| topic.name.as_str())
     }
 
     /// Starts handling AlterShareGroupOffsets. Returns the response, and the new start offsets that the share

@@ -129,6 +129,9 @@ impl GroupCoordinator {
             ShareGroupRequest::BeginDeleteOffsets { group: id, topics } => {
                 let started =
                     self.with_share_group(context, step, &id, |group, cx| group.begin_delete_offsets(cx, &topics));
+                if matches!(started, Some(Ok(_))) {
+                    self.remove_baselines(step, &id, &topics.iter().map(String::as_str).collect());
+                }
                 ShareGroupReply::BeginDeleteOffsets(self.with_error_message(&id, started))
             }
             ShareGroupRequest::FinishDeleteOffsets { group, topics } => {

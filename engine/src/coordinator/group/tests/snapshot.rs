@@ -210,10 +210,13 @@ fn pruned_log_restores_full_state() {
         let (log, all) = (BTreeMap::new(), BTreeMap::new());
         let coordinator = replayed(&log);
         let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: seed, end: 0, prune_count: 0 };
-        for round in 0..3_000 {
+        for round in 0..12_000 {
             world.act();
             if round % 300 == 299 {
                 world.check();
+                if round >= 2_999 && world.prune_count > 5 {
+                    break;
+                }
             }
         }
         assert!(world.prune_count > 5, "several snapshots completed");

@@ -1,5 +1,6 @@
 //! Scenarios for the rules of `engine/docs/tiered-storage.md` that random seeds rarely reach.
 
+mod lag;
 pub(crate) mod transactions;
 
 use std::ops::Range;

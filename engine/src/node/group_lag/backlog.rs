@@ -1,0 +1,219 @@
+//! Computes a group's lag in each partition. The metrics and the CorelogLag API both take their numbers from here.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::group::baselines::Baseline;
+use crate::coordinator::group::positions::{GroupPositions, Position};
+use crate::coordinator::group::{GroupReply, GroupRequest};
+use crate::coordinator::share_state::SharePartitionKey;
+use crate::coordinator::{self, CoordinatorKind};
+use crate::node::coordinators::{self, Stopping};
+use crate::node::{Core, share_groups};
+use crate::protocol::ErrorCode;
+use crate::shard::message::{LagOrigin, PartitionId, PartitionLag};
+
+/// The most partitions in the groups of one CorelogLag response.
+const MAX_REPORTED_PARTITIONS: usize = 5_000;
+/// The most groups whose positions a report requests at once.
+const MAX_CONCURRENT_GROUPS: usize = 32;
+/// How long a measurement waits for the leaders.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The offset of a baseline is looked up this much before its time, because append times are rounded between brokers.
+/// A record near that time thus counts as lag, and a share group receives it.
+const BASELINE_MARGIN_MS: u64 = 1_000;
+
+/// The records of one partition that a group has yet to consume.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Backlog {
+    /// The lag: the offsets from `leader.offset` to the high watermark, without those that a share group has completed.
+    /// It is negative only if the group has committed an offset beyond the high watermark.
+    pub records: i64,
+    /// Without a committed offset, the offsets from the log start to the baseline. Otherwise 0.
+    pub not_started: i64,
+    /// The leader's measurement from the committed offset, or else from the baseline.
+    pub leader: PartitionLag,
+}
+
+impl Backlog {
+    /// `completed` is set for a share partition with a start offset. It counts the completed offsets from there on.
+    fn new(mut leader: PartitionLag, is_committed: bool, completed: Option<i64>) -> Backlog {
+        let offsets = leader.end.saturating_sub(leader.offset);
+        let records = match completed {
+            None if is_committed => offsets,
+            _ => offsets.saturating_sub(completed.unwrap_or(0)).max(0),
+        };
+        let not_started = if is_committed { 0 } else { (leader.offset.min(leader.end) - leader.start).max(0) };
+        if records <= 0 {
+            leader = PartitionLag { age_ms: 0, is_estimate: false, retention_ratio: 0.0, ..leader };
+        }
+        Backlog { records, not_started, leader }
+    }
+}
+
+/// A group's lag in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct GroupPartitionLag {
+    /// The partition index.
+    pub partition: i32,
+    /// The committed offset, or the start offset of a share group.
+    pub committed: Option<i64>,
+    /// The backlog, or the Kafka error code that tells why it is unknown.
+    pub backlog: Result<Backlog, i16>,
+}
+
+/// A group's lag in all partitions of its topics.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct GroupLag {
+    /// The topic names, sorted, each with its partitions in order.
+    pub topics: Vec<(String, Vec<GroupPartitionLag>)>,
+    /// If the response could not hold all partitions, the `skip` of the request that continues this group.
+    pub next_skip: Option<usize>,
+}
+
+impl Position {
+    pub(in crate::node) fn id(&self) -> PartitionId {
+        PartitionId { topic_id: self.topic_id, partition: self.partition }
+    }
+}
+
+/// Returns the origin with which a leader measures from `baseline`.
+pub(in crate::node) fn origin_of(core: &Core, baseline: Baseline) -> LagOrigin {
+    match baseline {
+        Baseline::Added => LagOrigin::Offset(0),
+        Baseline::Offset(offset) => LagOrigin::Offset(offset),
+        Baseline::Time(time_ms) => {
+            let age_ms = u64::try_from(core.io().wall_clock_ms().saturating_sub(time_ms)).unwrap_or(0);
+            LagOrigin::Age(age_ms + BASELINE_MARGIN_MS)
+        }
+    }
+}
+
+/// Returns the lag from each of `origins`, in order. The brokers in `unresponsive` are not asked.
+pub(in crate::node) async fn ask_leaders(
+    core: &Core,
+    origins: &[(PartitionId, LagOrigin)],
+    unresponsive: &mut BTreeSet<i32>,
+) -> Vec<Result<PartitionLag, ErrorCode>> {
+    core.shard().lag.ask_leaders(origins, core.io().now() + LEADER_TIMEOUT, unresponsive).await
+}
+
+/// Requests the positions of `group` from its coordinator on this broker. The request is sent before this function
+/// returns.
+pub(in crate::node) fn request_positions(
+    core: &Core,
+    group: &str,
+) -> impl Future<Output = Result<Result<GroupPositions, ErrorCode>, Stopping>> + use<> {
+    let request = coordinator::Request::Group(GroupRequest::Positions(group.to_owned()));
+    let at = coordinators::partition(core, CoordinatorKind::Group, group);
+    let pending = at.map(|at| coordinators::send_to_partition(core, at, request));
+    async move {
+        let reply = match pending {
+            Ok(pending) => pending.wait().await?,
+            Err(error) => error.into(),
+        };
+        Ok(match reply {
+            coordinator::Reply::Group(GroupReply::Positions(found)) => found.ok_or(ErrorCode::GroupIdNotFound),
+            coordinator::Reply::Rejected(error) => Err(error),
+            other => unreachable!("unexpected reply to a request for a group's positions: {other:?}"),
+        })
+    }
+}
+
+/// Returns the lag of each of the `groups` in each of its partitions, in order.
+pub(super) async fn measure(
+    core: &Core,
+    groups: &[&GroupPositions],
+    unresponsive: &mut BTreeSet<i32>,
+) -> Result<Vec<Vec<GroupPartitionLag>>, Stopping> {
+    let mut keys = Vec::new();
+    for group in groups.iter().filter(|group| group.is_share) {
+        let name = Arc::<str>::from(&*group.id);
+        let key =
+            |it: &Position| SharePartitionKey { group: name.clone(), topic_id: it.topic_id, partition: it.partition };
+        keys.extend(group.partitions.iter().map(key));
+    }
+    let mut shares = share_groups::describe(core, &keys, false).await?.into_iter();
+    let mut origins = Vec::new();
+    // For each partition: the committed offset, a share group's completed offsets, and whether the leader is asked.
+    let mut progress = Vec::new();
+    for group in groups {
+        for position in &group.partitions {
+            let share = if group.is_share { shares.next() } else { None };
+            let started = share.filter(|share| share.start_offset >= 0);
+            let committed = started.map(|share| share.start_offset).or(position.committed);
+            let origin = match share.filter(|share| share.error.is_error()) {
+                Some(share) => Err(share.error),
+                None => {
+                    let from_baseline = position.baseline.map(|baseline| origin_of(core, baseline));
+                    committed.map(LagOrigin::Offset).or(from_baseline).ok_or(ErrorCode::CoordinatorLoadInProgress)
+                }
+            };
+            origins.extend(origin.map(|origin| (position.id(), origin)));
+            progress.push((committed, started.map(|share| share.completed), origin.map(drop)));
+        }
+    }
+    let mut answers = ask_leaders(core, &origins, unresponsive).await.into_iter();
+    let mut progress = progress.into_iter();
+    let mut lag_of = |position: &Position| {
+        let (committed, completed, asked) = progress.next().expect("every partition has an entry");
+        let leader = asked.and_then(|()| answers.next().expect("every origin has a result"));
+        let backlog = leader.map(|leader| Backlog::new(leader, committed.is_some(), completed));
+        GroupPartitionLag { partition: position.partition, committed, backlog: backlog.map_err(ErrorCode::code) }
+    };
+    Ok(groups.iter().map(|group| group.partitions.iter().map(&mut lag_of).collect()).collect())
+}
+
+/// Measures the lag of the first of the groups `ids`, as many as fit into one response. `skip` partitions of the first
+/// group are left out. `check_group` and `is_visible` apply the client's permissions for groups and topics.
+///
+/// # Errors
+/// If the node shuts down first.
+pub async fn report(
+    core: &Core,
+    ids: &[String],
+    mut skip: usize,
+    check_group: impl Fn(&str) -> Result<(), ErrorCode>,
+    is_visible: impl Fn(&str) -> bool,
+) -> Result<Vec<Result<GroupLag, i16>>, Stopping> {
+    let image = core.image();
+    let name_of = |position: &Position| image.topics.get(&position.topic_id).map(|topic| topic.name.as_str());
+    let is_same_topic = |one: &Position, next: &Position| one.topic_id == next.topic_id;
+    let mut found = Vec::new();
+    let mut capacity = MAX_REPORTED_PARTITIONS;
+    'groups: for ids in ids.chunks(MAX_CONCURRENT_GROUPS) {
+        for pending in Vec::from_iter(ids.iter().map(|id| check_group(id).map(|()| request_positions(core, id)))) {
+            let group = match pending {
+                Ok(pending) => pending.await?,
+                Err(error) => Err(error),
+            };
+            found.push(group.map(|group| {
+                let topics = group.partitions.chunk_by(is_same_topic);
+                let visible = topics.filter(|topic| name_of(&topic[0]).is_some_and(&is_visible));
+                let mut rest = visible.flatten().copied().skip(skip);
+                let partitions = Vec::from_iter(rest.by_ref().take(capacity));
+                let next_skip = rest.next().map(|_| skip + partitions.len());
+                capacity -= partitions.len();
+                (GroupPositions { id: group.id.clone(), partitions, ..group }, next_skip)
+            }));
+            skip = 0;
+            if capacity == 0 {
+                break 'groups;
+            }
+        }
+    }
+    let groups = Vec::from_iter(found.iter().flatten().map(|(group, _)| group));
+    let mut measured = measure(core, &groups, &mut BTreeSet::new()).await?.into_iter();
+    let group_lag = |found: Result<(GroupPositions, Option<usize>), ErrorCode>| {
+        let (group, next_skip) = found.map_err(ErrorCode::code)?;
+        let mut lags = measured.next().unwrap_or_default().into_iter();
+        let topics = group.partitions.chunk_by(is_same_topic).map(|topic| {
+            (name_of(&topic[0]).unwrap_or_default().to_owned(), lags.by_ref().take(topic.len()).collect())
+        });
+        Ok(GroupLag { topics: topics.collect(), next_skip })
+    };
+    Ok(found.into_iter().map(group_lag).collect())
+}

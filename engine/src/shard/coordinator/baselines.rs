@@ -1,0 +1,67 @@
+//! Gets the offsets of a group's new [baselines](crate::coordinator::group::baselines) from the partition leaders.
+//!
+//! The responses to the subscription or commit wait for that. A record that is sent after such a response therefore
+//! lies above the baseline.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::Coordinators;
+use crate::coordinator::group::GroupRequest;
+use crate::coordinator::group::baselines::{BaselineOffsets, NewBaselines};
+use crate::coordinator::{self, Step};
+use crate::io::{Class, local};
+use crate::shard::message::{LagOrigin, PartitionId};
+use crate::shard::reply::ReplyTo;
+
+/// How long the responses wait for the leaders, and then for the offsets to be stored.
+const MAX_DELAY: Duration = Duration::from_millis(500);
+
+impl Coordinators {
+    /// Starts getting the offsets of the baselines that `step` has created, and delays its responses meanwhile.
+    pub(super) fn complete_baselines(self: &Rc<Self>, id: PartitionId, step: &mut Step) {
+        let baselines = std::mem::take(&mut step.new_baselines);
+        if baselines.is_empty() {
+            return;
+        }
+        let mut delayed = Vec::new();
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
+            for (ticket, _) in &step.replies {
+                let Some(reply_to) = slot.tickets.get_mut(ticket) else { continue };
+                let (sender, receiver) = local::oneshot();
+                delayed.push((receiver, std::mem::replace(reply_to, ReplyTo::Local(sender))));
+            }
+        }
+        let this = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            let request = GroupRequest::SetBaselines(this.find_log_ends(baselines).await);
+            let (sender, stored) = local::oneshot();
+            this.request(id, coordinator::Request::Group(request), None, ReplyTo::Local(sender));
+            or(async { drop(stored.await) }, this.context.io.sleep(MAX_DELAY)).await;
+            for (receiver, reply_to) in delayed {
+                if let Some(reply) = receiver.await {
+                    reply_to.send(reply);
+                }
+            }
+        });
+    }
+
+    /// Returns the high watermarks of the partitions whose leaders respond in time.
+    async fn find_log_ends(&self, baselines: Vec<NewBaselines>) -> Vec<BaselineOffsets> {
+        let mut origins = Vec::new();
+        for topic in baselines.iter().map(|it| it.topic) {
+            let ids = (0..topic.partitions).map(|partition| PartitionId { topic_id: topic.id, partition });
+            origins.extend(ids.map(|id| (id, LagOrigin::Offset(i64::MAX))));
+        }
+        let until = self.context.io.now() + MAX_DELAY;
+        let mut lags = self.lag.ask_leaders(&origins, until, &mut BTreeSet::new()).await.into_iter();
+        let complete = |NewBaselines { group, topic, time_ms }| {
+            let ends = (0..topic.partitions).zip(&mut lags).filter_map(|(index, lag)| Some((index, lag.ok()?.end)));
+            BaselineOffsets { group, topic_id: topic.id, time_ms, offsets: ends.collect() }
+        };
+        baselines.into_iter().map(complete).collect()
+    }
+}

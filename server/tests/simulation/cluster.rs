@@ -22,6 +22,7 @@ use engine::limits::{
     log_descriptors,
 };
 use engine::memory::{Class as Memory, MemoryBudget};
+use engine::metadata::MetadataImage;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
 use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
@@ -499,6 +500,19 @@ impl Broker {
         let current_config = self.current_config.borrow();
         let current_config = current_config.as_ref().expect("the broker has been started");
         current_config.shared.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
+    }
+
+    /// Returns the metadata that the broker has published, or `None` if the broker is not running.
+    pub(crate) fn image(&self) -> Option<Arc<MetadataImage>> {
+        self.watch.first_core().filter(|_| self.is_running()).map(|core| core.image().share())
+    }
+
+    /// Returns the files in the data directories of the latest run, with their lengths.
+    pub(crate) fn data_files(&self) -> Vec<(PathBuf, u64)> {
+        let data_dirs = self.data_dirs.borrow();
+        let mut files = self.world.files(self.broker);
+        files.retain(|(path, _)| data_dirs.iter().any(|dir| path.starts_with(dir)));
+        files
     }
 
     /// Runs `action` on the first core of the running broker.

@@ -16,7 +16,8 @@
 //! and hot partitions, bursts, hours of inactivity and abusive clients, and requires prompt responses for other
 //! clients.
 //!
-//! `replicated` has the cluster workloads; `secured` and `guarded` cover SASL and ACLs.
+//! `replicated` has the cluster workloads, of which `combined` mixes all features;
+//! `secured` and `guarded` cover SASL and ACLs.
 //!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
 //! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
@@ -144,6 +145,14 @@ const TIERED: WorkloadSpec = WorkloadSpec {
 const TIERED_NODE: WorkloadSpec =
     WorkloadSpec { test: "tiered_node_survives_store_faults", run_seed: replicated::tiered::run_single_node, ..TIERED };
 
+/// A random subset of all features, under all faults except corruption.
+const COMBINED: WorkloadSpec = WorkloadSpec {
+    test: "features_work_in_combination",
+    run_seed: replicated::combined::run_seed,
+    min_acknowledged: replicated::combined::MIN_ACKNOWLEDGED,
+    corrupts_disk: false,
+};
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -235,6 +244,11 @@ mod cluster_seeds {
     #[test]
     fn three_brokers_keep_acknowledged_records() {
         check_workload(THREE_BROKERS, 24);
+    }
+
+    #[test]
+    fn features_work_in_combination() {
+        check_workload(COMBINED, 8);
     }
 
     #[test]

@@ -12,7 +12,9 @@ use engine::planted::{Bug, max_detections, plant};
 use crate::replicated::tiered::scenarios as tiered;
 use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, disk_limit, resume_deposed_coordinator};
 use crate::report::{WorkloadSpec, check_seed, panic_message};
-use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number};
+use crate::{
+    COMBINED, COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number,
+};
 
 /// Bugs that need the group and transaction workload.
 const COORDINATOR_BUGS: [Bug; 7] = [
@@ -100,10 +102,18 @@ fn planted_bugs_are_found() {
                 .chain(Bug::LOG_BUGS)
                 .chain(Bug::CLUSTER_BUGS)
                 .chain(Bug::COMPACTED_REPLICA_BUGS)
-                .chain(Bug::TIERED_BUGS);
+                .chain(Bug::TIERED_BUGS)
+                .chain(Bug::COMBINED_BUGS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
-        None => [&Bug::BROKER_BUGS[..], &Bug::CLUSTER_BUGS, &Bug::COMPACTED_REPLICA_BUGS, &Bug::TIERED_BUGS].concat(),
+        None => [
+            &Bug::BROKER_BUGS[..],
+            &Bug::CLUSTER_BUGS,
+            &Bug::COMPACTED_REPLICA_BUGS,
+            &Bug::TIERED_BUGS,
+            &Bug::COMBINED_BUGS,
+        ]
+        .concat(),
     };
     for bug in bugs {
         let every = INJECTION_BUGS.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
@@ -128,6 +138,8 @@ fn planted_bugs_are_found() {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
+        } else if Bug::COMBINED_BUGS.contains(&bug) {
+            COMBINED
         } else if Bug::TIERED_BUGS.contains(&bug) {
             TIERED
         } else if bug == Bug::AckPastHole {

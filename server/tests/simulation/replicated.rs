@@ -7,6 +7,7 @@
 
 mod atomic;
 mod catch_up;
+pub(crate) mod combined;
 pub(crate) mod compacted;
 mod corruption;
 pub(crate) mod disk_limit;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use engine::io::sim::{Coverage, FaultClass};
 
 use crate::ledger::LossCause;
+use crate::replicated::combined::features::PairCoverage;
 use crate::seed::Outcome;
 
 /// Describes a seeded workload.
@@ -28,6 +29,8 @@ pub(crate) struct WorkloadSpec {
 
 /// Minimum number of seeds at which every fault class is required to have fired.
 const SEEDS_FOR_COVERAGE: u64 = 100;
+/// Minimum number of seeds at which every pair of features is required to have occurred together.
+const SEEDS_FOR_PAIRS: u64 = 1_000;
 /// Maximum number of violations printed per seed.
 const MAX_PRINTED_VIOLATIONS: usize = 6;
 
@@ -46,6 +49,8 @@ pub(crate) struct Report {
     /// Total virtual time of the passing seeds.
     virtual_time: Duration,
     tally: BTreeMap<&'static str, u64>,
+    /// Only the combined workload has features.
+    pairs: Option<PairCoverage>,
 }
 
 /// Runs one seed and returns its outcome or its violations. A panic counts as a violation.
@@ -98,6 +103,7 @@ impl Report {
             failed: Vec::new(),
             virtual_time: Duration::ZERO,
             tally: BTreeMap::new(),
+            pairs: (kind.test == crate::COMBINED.test).then(PairCoverage::default),
         }
     }
 
@@ -111,6 +117,7 @@ impl Report {
                 self.starts += outcome.starts;
                 self.virtual_time += outcome.virtual_time;
                 self.coverage.merge(&outcome.coverage);
+                self.pairs.iter_mut().for_each(|pairs| pairs.add(&outcome.tally));
                 for (description, times) in outcome.tally {
                     *self.tally.entry(description).or_default() += times;
                 }
@@ -156,7 +163,8 @@ impl Report {
         // Allow 2%: one lost segment can hold 1% of the records written by 200 seeds.
         let too_many = (excused * 50 > self.acknowledged && all_classes)
             .then(|| format!("too many lost records are attributed to injected corruption: {excused}"));
-        failed.chain(missing).chain(too_many).collect()
+        let pairs = self.pairs.iter().filter(|_| self.seeds >= SEEDS_FOR_PAIRS).flat_map(PairCoverage::missing);
+        failed.chain(missing).chain(pairs).chain(too_many).collect()
     }
 }
 
@@ -185,6 +193,7 @@ impl fmt::Display for Report {
         let share = excused as f64 * 100.0 / self.acknowledged.max(1) as f64;
         writeln!(f, "lost to injected corruption: {excused} records, {share:.3} %: {:?}", self.excused)?;
         let classes: Vec<_> = self.coverage.iter().map(|(class, times)| format!("{class:?} {times}")).collect();
-        write!(f, "faults: {}", classes.join(", "))
+        write!(f, "faults: {}", classes.join(", "))?;
+        self.pairs.iter().try_for_each(|pairs| write!(f, "\nseeds in which two features occurred together:\n{pairs}"))
     }
 }

@@ -22,6 +22,8 @@ pub(super) struct Nemesis<'a> {
     /// The broker whose disk has been copied for a later restore.
     copied: Option<&'a Broker>,
     pub builds: Builds,
+    /// The shard count of every start. By default, each start picks one.
+    pub shards: Option<usize>,
     pub faults: u64,
     pub crashes: u64,
     pub starts: u64,
@@ -37,6 +39,7 @@ impl<'a> Nemesis<'a> {
             has_lost_disk: false,
             copied: None,
             builds: Builds::new(cluster.world.seed(), false),
+            shards: None,
             faults: 0,
             crashes: 0,
             starts: 0,
@@ -133,7 +136,7 @@ impl<'a> Nemesis<'a> {
         self.cluster.world.run_for(ms(40 + self.rng.below(max_ms)));
     }
 
-    fn heal(&self) {
+    pub(super) fn heal(&self) {
         self.cluster.world.heal();
         self.cluster.brokers().iter().for_each(Broker::restore_disk_space);
     }
@@ -161,7 +164,7 @@ impl<'a> Nemesis<'a> {
                 self.tally
             );
             self.builds.pick(broker);
-            broker.start(self.rng.between(1, 3) as usize, false);
+            broker.start(self.shards.unwrap_or_else(|| self.rng.between(1, 3) as usize), false);
             self.starts += 1;
         }
     }

@@ -26,15 +26,15 @@ use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 const BROKERS: i32 = 5;
-const AUTOMATIC: &str = "auto.balancer.enable";
+pub(super) const AUTOMATIC: &str = "auto.balancer.enable";
 /// The minimum number of operations that a seed starts.
 const MIN_OPERATIONS: usize = 4;
 
 /// The last seen status of each operation, by id.
-type History = Rc<RefCell<BTreeMap<u64, OperationStatus>>>;
+pub(super) type History = Rc<RefCell<BTreeMap<u64, OperationStatus>>>;
 
 /// Sends `request` to a random broker. The inner error is a refusal.
-async fn call<T: DeserializeOwned>(
+pub(super) async fn call<T: DeserializeOwned>(
     router: &mut Router,
     request: &OperationsRequest,
 ) -> Result<Result<T, String>, ConnectionLost> {
@@ -51,14 +51,14 @@ async fn call<T: DeserializeOwned>(
 }
 
 /// Sends a request whose result does not matter.
-async fn attempt(router: &mut Router, request: OperationsRequest) -> Result<(), ConnectionLost> {
+pub(super) async fn attempt(router: &mut Router, request: OperationsRequest) -> Result<(), ConnectionLost> {
     let result = call::<serde_json::Value>(router, &request).await?;
     tracing::info!(?request, refusal = ?result.err(), "operator request");
     Ok(())
 }
 
 /// Lists the running operations, and checks that no operation has gone back in time.
-async fn running(router: &mut Router, history: &History) -> Result<Vec<OperationStatus>, ConnectionLost> {
+pub(super) async fn running(router: &mut Router, history: &History) -> Result<Vec<OperationStatus>, ConnectionLost> {
     let list: OperationList = call(router, &OperationsRequest::List).await?.expect("listing is never refused");
     for now in &list.operations {
         assert!(now.moves_done <= now.moves_total && now.bytes_done <= now.bytes_total, "{now:?}");
@@ -75,7 +75,7 @@ async fn running(router: &mut Router, history: &History) -> Result<Vec<Operation
 }
 
 /// Returns the drained and the decommissioned nodes, and checks that the latter hold nothing.
-async fn marked_nodes(router: &mut Router) -> Result<Vec<i32>, ConnectionLost> {
+pub(super) async fn marked_nodes(router: &mut Router) -> Result<Vec<i32>, ConnectionLost> {
     let report: BalanceReport = call(router, &OperationsRequest::Balance).await?.expect("a report is never refused");
     assert!(report.nodes.iter().all(|it| !report.decommissioned.contains(&it.node)), "{report:?}");
     Ok(report.nodes.iter().filter(|it| it.is_drained).map(|it| it.node).chain(report.decommissioned).collect())
@@ -115,7 +115,7 @@ async fn act(clients: &Clients, router: &mut Router, history: &History) -> Resul
 }
 
 /// Returns true if no operation runs and no node is drained. Otherwise removes the obstacles that the operator has made.
-async fn is_settled(router: &mut Router, history: &History) -> Result<bool, ConnectionLost> {
+pub(super) async fn is_settled(router: &mut Router, history: &History) -> Result<bool, ConnectionLost> {
     load::set_config(router, BROKER_RESOURCE, "", AUTOMATIC, "false").await?;
     let (running, marked) = (running(router, history).await?, marked_nodes(router).await?);
     for it in running.iter().filter(|it| it.throttle > 0) {

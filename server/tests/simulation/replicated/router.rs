@@ -154,6 +154,11 @@ impl Router {
         Ok(responses.remove(0))
     }
 
+    /// Makes the next request to the group's coordinator look it up first.
+    pub(super) fn forget_coordinator(&mut self) {
+        self.coordinator = None;
+    }
+
     /// Finds the coordinator of a group (`key_type` 0) or of a transactional id (1).
     pub(super) async fn coordinator(&mut self, key_type: i8, key: &str) -> Result<i32, ConnectionLost> {
         let reply =

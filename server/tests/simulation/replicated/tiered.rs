@@ -21,7 +21,7 @@ use crate::seed::Outcome;
 
 /// The store of a cluster, and the source of its faults.
 pub(super) struct Tiering {
-    store: SimStore,
+    pub store: SimStore,
     rng: TestRng,
 }
 
@@ -40,7 +40,7 @@ pub(super) fn bytes_read(cluster: &Cluster) -> u64 {
 }
 
 impl Tiering {
-    fn new(seed: u64) -> Tiering {
+    pub(super) fn new(seed: u64) -> Tiering {
         Tiering { store: SimStore::default(), rng: TestRng::new(seed, 48) }
     }
 

@@ -1,0 +1,138 @@
+//! The checker's rule for `--max-disk`, which it computes from the files on the simulated disks.
+//!
+//! The limit may delete records of a topic without tiered storage while a broker that has a replica is nearly full. A
+//! replica that was moved to the broker although it did not fit does not count, because the move must not have happened.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::Io;
+use engine::limits::{CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES};
+use engine::metadata::MetadataImage;
+use engine::node::{BypassPolicy, MaxDisk};
+use engine::shard::message::PartitionId;
+
+use super::MEMORY_BYTES;
+use super::features::Feature;
+use super::producers::{BULK_VALUE_BYTES, Producer};
+use super::topics::ARCHIVE;
+use super::workload::{Workload, require, retry};
+use crate::cluster::{Broker, BrokerOptions};
+use crate::replicated::Router;
+
+/// The bytes that a broker can store, apart from its journals, before it deletes records.
+const SPACE_BYTES: u64 = 4 << 20;
+/// The usage from which the checker allows deletions. The broker also counts preallocation and compaction output.
+const NEARLY_FULL_BYTES: u64 = SPACE_BYTES / 100 * 75;
+const JOURNAL_BYTES: u64 = 1 << 20;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a broker may delete records after the sample that has found it nearly full.
+const GRACE_MS: i64 = 3_000;
+
+/// Gives `broker` a limit that leaves [`SPACE_BYTES`] if it runs with `shards` shards.
+pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
+    broker.set_disk_options(DELETION_STEP_BYTES, if has_journal_dir { u64::MAX } else { 0 });
+    let options = BrokerOptions { journal_bytes: JOURNAL_BYTES, memory_bytes: MEMORY_BYTES, ..broker.options() };
+    let bypassed_bytes = if options.journal_bypass == BypassPolicy::Off { 0 } else { JOURNAL_BYTES / 2 };
+    // The startup reserve has space for a copy of the journal and of the bypassed batches, a checkpoint and 1 MiB.
+    let reserve_bytes = JOURNAL_BYTES + bypassed_bytes + CHECKPOINT_RESERVE_BYTES + (1 << 20);
+    // A data directory without a journal has a reserve of its own.
+    let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES } else { 0 };
+    let low_water = shards as u64 * (JOURNAL_BYTES + reserve_bytes) + metadata_reserve_bytes + SPACE_BYTES;
+    broker.max_disk.set(Some(MaxDisk::Bytes(low_water / 90 * 100)));
+    broker.set_options(options);
+}
+
+/// Writes so much to each partition of the archive that some pairs of them do not fit on one broker.
+pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
+    let mut producer = Producer::new(workload, router).await;
+    let list = async |router: &mut Router| {
+        let targets: Vec<_> = workload.all_targets(router).into_iter().filter(|it| it.topic == ARCHIVE).collect();
+        require(!targets.is_empty()).map(|()| targets)
+    };
+    for target in retry(router, list).await {
+        // A restore may have placed several partitions on one broker.
+        let percent = if workload.generation == 0 { *router.rng.pick(&[10, 45, 45, 70]) } else { 10 };
+        for _ in 0..SPACE_BYTES / 100 * percent / BULK_VALUE_BYTES as u64 {
+            let batch = producer.batch(router, &target, 1, BULK_VALUE_BYTES, None);
+            retry(router, async |router| producer.deliver(router, &batch).await).await;
+        }
+    }
+}
+
+/// Samples the brokers' disks until the cluster ends.
+pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
+    // For each replica that a move has brought to a broker, whether the broker has ever had space for it.
+    let mut arrivals = vec![BTreeMap::new(); workload.layout.brokers];
+    loop {
+        io.sleep(SAMPLE_INTERVAL).await;
+        for (broker, arrivals) in workload.cluster().brokers().iter().zip(&mut arrivals) {
+            if let Some(image) = broker.image().filter(|_| broker.is_ready()) {
+                sample(&workload, broker, &image, arrivals);
+            }
+        }
+    }
+}
+
+/// The files in one directory.
+#[derive(Default, Clone, Copy)]
+struct Directory {
+    bytes: u64,
+    first_segment: Option<i64>,
+}
+
+/// Returns the broker's directories by name, except those of the journals.
+fn list_directories(broker: &Broker) -> BTreeMap<String, Directory> {
+    let mut directories = BTreeMap::<String, Directory>::new();
+    for (path, bytes) in broker.data_files() {
+        if path.components().any(|name| name.as_os_str() == "@journal") {
+            continue;
+        }
+        let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let directory = directories.entry(path.parent().map(name).unwrap_or_default()).or_default();
+        directory.bytes += bytes;
+        let base_offset = name(&path).strip_suffix(".log").and_then(|offset| offset.parse().ok());
+        directory.first_segment = directory.first_segment.into_iter().chain(base_offset).min();
+    }
+    directories
+}
+
+fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals: &mut BTreeMap<PartitionId, bool>) {
+    let mut history = workload.history.borrow_mut();
+    let directories = list_directories(broker);
+    let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
+    let mut used_bytes = file_bytes;
+    let mut deletable = Vec::new();
+    let mut archive_starts = Vec::new();
+    for id in history.partitions() {
+        let state = image.partition(id.topic_id, id.partition).filter(|it| it.replicas.contains(&broker.node_id));
+        let Some(state) = state else {
+            arrivals.remove(&id);
+            continue;
+        };
+        let topic = &image.topics[&id.topic_id];
+        let directory = directories.get(&history.name(id)).copied().unwrap_or_default();
+        // Records count before they have reached their segments.
+        let log_bytes = history.max_bytes_from(id, history.offsets(id).start);
+        let fits = file_bytes - directory.bytes + log_bytes <= SPACE_BYTES;
+        if topic.name == ARCHIVE && state.adding.contains(&broker.node_id) {
+            arrivals.entry(id).or_insert(fits);
+        }
+        // Space that a deletion has just freed does not excuse that deletion.
+        let has_fit = arrivals.get_mut(&id).is_none_or(|has_fit| std::mem::replace(has_fit, *has_fit || fits));
+        used_bytes = used_bytes - directory.bytes + if has_fit { log_bytes.max(directory.bytes) } else { 0 };
+        let is_tiered = topic.configs.get("remote.storage.enable").is_some_and(|value| value == "true");
+        deletable.extend((!is_tiered).then_some(id));
+        if topic.name == ARCHIVE && state.isr.contains(&broker.node_id) {
+            archive_starts.extend(directory.first_segment.map(|start| (id, start)));
+        }
+    }
+    if used_bytes >= NEARLY_FULL_BYTES {
+        history.occurred.insert(Feature::MaxDisk);
+        deletable.into_iter().for_each(|id| history.allow_disk_limit_deletion(id, workload.now_ms() + GRACE_MS));
+    }
+    // No client reads the archive.
+    archive_starts.into_iter().for_each(|(id, start)| history.observe_start(id, start, workload.now_ms()));
+}

@@ -7,6 +7,7 @@
 # Environment (defaults in parentheses):
 #   NODE_SEEDS     seeds per single-node simulation test (1000)
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
+#   COMBINED_SEEDS seeds of the workload that combines all features (1000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
 #   BROKER         existing broker binary for flink, burrow, power-cut and large-machines (a new release build)
@@ -16,8 +17,8 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds large-failover fuzz faults kill9
-  kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli deploy soak)
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds combined-seeds large-failover fuzz faults
+  kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -51,6 +52,9 @@ step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --package corelog --package corelog-engine --features corelog/planted planted; }
 step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
 step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
+step_combined_seeds() {
+  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --package corelog --test simulation features_work_in_combination
+}
 step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {

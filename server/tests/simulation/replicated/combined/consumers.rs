@@ -237,7 +237,7 @@ impl Consumer {
                 Fetched::OutOfRange => {
                     let start = workload.list_offset(&mut self.router, target, EARLIEST).await?;
                     workload.history.borrow_mut().observe_start(target.id, start, workload.now_ms());
-                    // A deposed leader may lack records that its successor has already served.
+                    // A deposed leader may not have records that its successor has already served.
                     self.advance(target.id, start.max(*offset));
                 }
                 Fetched::Failed => {}

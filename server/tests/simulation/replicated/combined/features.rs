@@ -74,7 +74,7 @@ features! {
     Restore,
     /// The store has been set to refuse one kind of request or one object.
     StoreRefusals,
-    /// A disk operation has failed for lack of memory or file descriptors.
+    /// A disk operation has failed in a shortage of memory or file descriptors.
     Shortages,
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::controller::{ControllerRequest, NewTopic, TopicName};
-use engine::io::sim::{CrashKind, Faults, World};
+use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::limits::CHECKPOINT_RESERVE_BYTES;
 use engine::metadata::Settings;
 use engine::node::{MaxDisk, NodeConfig};
@@ -232,4 +232,37 @@ fn produce_is_rejected_while_nothing_can_be_deleted() {
     }]));
     broker.world.run_for(Duration::from_secs(5));
     assert_eq!(broker.append_keyed(broker.id(0), 0), ErrorCode::None, "appends must resume once space is free");
+}
+
+/// Starts a broker with `config`, appends `records` records to one partition, and kills the broker.
+fn fill_and_kill(world: &Rc<World>, node: NodeId, config: NodeConfig, records: i64) {
+    let broker = Broker::start(world.clone(), node, config, 1, &[("segment.ms", "10000")]);
+    for number in 0..records {
+        assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None, "at {number}");
+    }
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0, "the records are within the limit");
+    drop(broker);
+    world.crash(node, CrashKind::Kill);
+}
+
+#[test]
+fn a_journal_does_not_grow_at_the_cost_of_records() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let small = NodeConfig { shards: 1, journal_bytes: 512 << 10, ..config(64 << 20) };
+    let growing = NodeConfig { journal_bytes: 8 << 20, initial_journal_bytes: Some(512 << 10), ..small.clone() };
+    fill_and_kill(&world, node, small, 200);
+    world.put_file(node, &growing.data_dirs[0].join("other"), &vec![0; 30 << 20]);
+    fill_and_kill(&world, node, growing, 50);
+}
+
+/// The file stands for that of a very large batch, which a scan finds just before the broker removes it.
+#[test]
+fn a_temporary_journal_file_deletes_no_records() {
+    let broker = broker();
+    (0..40).for_each(|number| assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None));
+    broker.world.put_file(broker.node, Path::new("/data/@journal/0/99999999.journal"), &vec![1; 8 << 20]);
+    broker.world.run_for(Duration::from_secs(10));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
 }

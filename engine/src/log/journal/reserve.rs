@@ -159,6 +159,11 @@ impl StartupReserve {
         self.limits.placeholder_bytes(file_bytes)
     }
 
+    /// Returns the bytes that are reserved for a large checkpoint, in addition to [`StartupReserve::normal_bytes`].
+    pub(crate) fn large_checkpoint_bytes(&self) -> u64 {
+        self.large_checkpoint.get()
+    }
+
     /// Returns true if the file that [`StartupReserve::from_existing`] found is clearly smaller than its normal size.
     pub(crate) fn was_reduced(&self) -> bool {
         (1..self.bytes.get().saturating_sub(2 * UNIT_BYTES)).contains(&self.held.get())

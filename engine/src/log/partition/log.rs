@@ -627,7 +627,7 @@ impl Log {
             total += segment.size.next_multiple_of(BLOCK as u64);
             active += if segment.sealed { 0 } else { segment.size };
         }
-        total + if active > 0 { max_preallocated_bytes(active) } else { 0 }
+        total + if active > 0 { max_preallocated_bytes(active.min(self.config.segment_bytes)) } else { 0 }
     }
 
     /// Returns the most bytes that compaction writes for this log before it deletes the segments that they replace.

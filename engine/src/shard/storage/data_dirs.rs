@@ -329,6 +329,12 @@ impl DataDirs {
         became_full
     }
 
+    /// Returns [`QuotaGrant::copy_space`] of the directory `number`: the bytes that can be added there without causing
+    /// the deletion of a record.
+    pub(crate) fn space_without_deletion(&self, number: usize) -> u64 {
+        self.all[number].copy_space.get().unwrap_or(u64::MAX)
+    }
+
     /// Returns true if a data directory is near `--max-disk`.
     pub(crate) fn is_any_short(&self) -> bool {
         self.all.iter().any(|dir| dir.reclaim_slack.get().is_some())

@@ -14,7 +14,7 @@ use super::LogStore;
 use super::max_disk::MaxDisk;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
-use crate::limits::disk_full_threshold;
+use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::journal::reserve::{CopyLimits, StartupReserve};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
@@ -209,7 +209,7 @@ impl DiskHealth {
         let allowed = |bytes| self.max_disk.map_or(u64::MAX, |limit| limit.bytes_on(bytes));
         let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(allowed(space.bytes)));
         let file_bytes = request.affordable(free_bytes, self.context.shards);
-        if file_bytes > journal.file_bytes() && !self.reserve.is_reduced() {
+        if file_bytes > journal.file_bytes() && !self.reserve.is_reduced() && self.is_within_max_disk(file_bytes) {
             self.reserve.expect_journal_files(file_bytes);
             if self.reserve.replenish().await.is_ok() {
                 return journal.grow(file_bytes);
@@ -218,6 +218,18 @@ impl DiskHealth {
             self.ensure_startup_reserve().await;
         }
         journal.deny_growth();
+    }
+
+    /// Returns true if the journals of all shards could grow to files of `file_bytes` without making `--max-disk` delete
+    /// a record.
+    fn is_within_max_disk(&self, file_bytes: u64) -> bool {
+        let limited_dir = match self.max_disk {
+            Some(MaxDisk::Bytes(_)) => Some(0),
+            _ => self.store.journal_disk.data_dir,
+        };
+        let size = |file_bytes: u64| file_bytes * JOURNAL_FILES as u64 + self.reserve.normal_bytes(file_bytes);
+        let growth = (size(file_bytes) - size(self.context.journal.file_bytes())) * self.context.shards as u64;
+        limited_dir.is_none_or(|number| growth <= self.store.data_dirs.space_without_deletion(number))
     }
 
     /// Reserves inodes, so that the next startup can create its files even if the filesystem has run out. Called at the

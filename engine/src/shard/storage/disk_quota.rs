@@ -334,7 +334,8 @@ impl DiskQuota {
     async fn disk_usage(&self, is_detailed: bool) -> DiskReply {
         let (busy, deleting) = (self.store.dirty_logs.busy(), self.housekeeper.deleting());
         let (file_bytes, reserve) = (self.context.journal.file_bytes(), self.health.reserve());
-        let (journal_bytes, reserve_bytes) = (file_bytes * JOURNAL_FILES as u64, reserve.normal_bytes(file_bytes));
+        let journal_bytes = file_bytes * JOURNAL_FILES as u64;
+        let reserve_bytes = reserve.normal_bytes(file_bytes) + reserve.large_checkpoint_bytes();
         let mut record_bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
         if let Some(number) = self.store.journal_disk.data_dir {

@@ -3,6 +3,7 @@
 //! Shard 0 compares the usage with the *low-water mark*, and takes the harmless remedies first:
 //!
 //! 1. The copies of new replicas pause a margin below the mark. They are reverted if producers need their space.
+//!    Journals do not grow beyond that margin either.
 //! 2. Above the mark, uploaded segments are evicted, and `shard::reclaim` has more of them sealed and uploaded.
 //! 3. The oldest segments of topics that allow it are deleted, on whichever shard has them. Each deletion is logged.
 //!
@@ -314,13 +315,15 @@ impl MaxDiskEnforcer {
         let pending_deletion = disks.iter().map(|disk| disk.pending_deletion).sum::<u64>() + scanned.moving;
         let used = without_records + sum(|usage| usage.record_bytes) + pending_deletion;
         let irreducible = if without_records >= limit / 100 * LOW_WATER_PERCENT { other_bytes } else { 0 };
+        // Journals that have been replaced and the files of very large batches go after the next checkpoint.
+        let temporary_journals = scanned.journals.saturating_sub(fixed_bytes);
         let all = LimitUsage {
             used,
             limit,
             pending_deletion,
             irreducible,
             copies: disks.iter().map(|disk| disk.copy_bytes).sum(),
-            reclaimable: disks.iter().map(|disk| disk.reclaimable_bytes).sum(),
+            reclaimable: disks.iter().map(|disk| disk.reclaimable_bytes).sum::<u64>() + temporary_journals,
             paused_copy_batch: disks.iter().map(|disk| disk.paused_copy_batch).max().unwrap_or(0),
             disk: None,
         };

@@ -17,15 +17,19 @@ use engine::shard::message::PartitionId;
 use super::MEMORY_BYTES;
 use super::features::Feature;
 use super::producers::{BULK_VALUE_BYTES, Producer};
-use super::topics::ARCHIVE;
+use super::topics::{ARCHIVE, TABLE};
 use super::workload::{Workload, require, retry};
 use crate::cluster::{Broker, BrokerOptions};
 use crate::replicated::Router;
 
-/// The bytes that a broker can store, apart from its journals, before it deletes records.
-const SPACE_BYTES: u64 = 4 << 20;
-/// The usage from which the checker allows deletions. The broker also counts preallocation and compaction output.
-const NEARLY_FULL_BYTES: u64 = SPACE_BYTES / 100 * 75;
+/// The bytes of records that a broker with a metadata log can store before it deletes some.
+const RECORD_BYTES: u64 = 4 << 20;
+/// The bytes that a broker can store apart from its journals. The metadata log preallocates 4 MiB.
+const SPACE_BYTES: u64 = RECORD_BYTES + (4 << 20);
+/// The usage from which the checker allows deletions. The difference covers checkpoints and the delay of a sample.
+const NEARLY_FULL_BYTES: u64 = SPACE_BYTES - RECORD_BYTES / 4;
+/// An upper bound on the preallocation of a segment of the archive.
+const ARCHIVE_SEGMENT_BYTES: u64 = 128 << 10;
 const JOURNAL_BYTES: u64 = 1 << 20;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a broker may delete records after the sample that has found it nearly full.
@@ -39,7 +43,7 @@ pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
     // The startup reserve has space for a copy of the journal and of the bypassed batches, a checkpoint and 1 MiB.
     let reserve_bytes = JOURNAL_BYTES + bypassed_bytes + CHECKPOINT_RESERVE_BYTES + (1 << 20);
     // A data directory without a journal has a reserve of its own.
-    let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES } else { 0 };
+    let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES + (3 << 20) } else { 0 };
     let low_water = shards as u64 * (JOURNAL_BYTES + reserve_bytes) + metadata_reserve_bytes + SPACE_BYTES;
     broker.max_disk.set(Some(MaxDisk::Bytes(low_water / 90 * 100)));
     broker.set_options(options);
@@ -55,9 +59,10 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
     for target in retry(router, list).await {
         // A restore may have placed several partitions on one broker.
         let percent = if workload.generation == 0 { *router.rng.pick(&[10, 45, 45, 70]) } else { 10 };
-        for _ in 0..SPACE_BYTES / 100 * percent / BULK_VALUE_BYTES as u64 {
+        for _ in 0..RECORD_BYTES / 100 * percent / BULK_VALUE_BYTES as u64 {
             let batch = producer.batch(router, &target, 1, BULK_VALUE_BYTES, None);
             retry(router, async |router| producer.deliver(router, &batch).await).await;
+            router.io.sleep(SAMPLE_INTERVAL / 20).await;
         }
     }
 }
@@ -122,7 +127,13 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
         }
         // Space that a deletion has just freed does not excuse that deletion.
         let has_fit = arrivals.get_mut(&id).is_none_or(|has_fit| std::mem::replace(has_fit, *has_fit || fits));
-        used_bytes = used_bytes - directory.bytes + if has_fit { log_bytes.max(directory.bytes) } else { 0 };
+        // The broker also counts the space that the log may preallocate, and the output of its compaction.
+        let counted_bytes = match topic.name.as_str() {
+            ARCHIVE => log_bytes + ARCHIVE_SEGMENT_BYTES,
+            TABLE => 3 * log_bytes,
+            _ => 2 * log_bytes,
+        };
+        used_bytes = used_bytes - directory.bytes + if has_fit { counted_bytes.max(directory.bytes) } else { 0 };
         let is_tiered = topic.configs.get("remote.storage.enable").is_some_and(|value| value == "true");
         deletable.extend((!is_tiered).then_some(id));
         if topic.name == ARCHIVE && state.isr.contains(&broker.node_id) {

@@ -10,10 +10,11 @@ use super::snapshots::{SnapshotChunk, SnapshotProgress};
 use super::{Producer, Record, Step};
 use crate::limits::GROUP_TOPIC_BYTES;
 use crate::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommitValue};
-use crate::protocol::value::{decode_key, decode_value, encode_key, encode_value};
-use crate::protocol::{DecodeError, RecordData, Uuid};
+use crate::protocol::value::{decode_key, encode_key, encode_value};
+use crate::protocol::{DecodeError, Decoder, Message, RecordData, Uuid};
 
-/// The `OffsetCommitValue` version to write. It has no tagged fields, so older brokers can read it.
+/// The `OffsetCommitValue` version to write. Burrow and other readers of the log do not know version 4, which has the
+/// topic id. The id therefore follows the value, where these readers ignore it.
 const VALUE_VERSION: i16 = 3;
 /// The only `OffsetCommitValue` version that has an expiration timestamp.
 const EXPIRING_VALUE_VERSION: i16 = 1;
@@ -21,8 +22,8 @@ const EXPIRING_VALUE_VERSION: i16 = 1;
 /// A committed offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommittedOffset {
-    /// The topic's id at commit time. `None` for an offset loaded from the log, because the record version in use has
-    /// no topic id.
+    /// The topic's id at commit time. It keeps the offset from applying to a later topic of the same name, also if the
+    /// coordinator fails before it has deleted the offset. `None` if the record has no id.
     pub topic_id: Option<Uuid>,
     /// The offset of the next record to consume.
     pub offset: i64,
@@ -48,7 +49,8 @@ impl CommittedOffset {
         };
         let version = if self.expire_timestamp.is_some() { EXPIRING_VALUE_VERSION } else { VALUE_VERSION };
         let value = encode_value(&value, version).expect("offset metadata came from a request, so it fits in a record");
-        Record { key: key(group, topic, partition), value: Some(value) }
+        let topic_id = self.topic_id.as_ref().map_or(&[][..], |id| &id.0);
+        Record { key: key(group, topic, partition), value: Some([&value, topic_id].concat().into()) }
     }
 
     /// Returns the estimated size of the offset's record, in bytes.
@@ -485,9 +487,15 @@ impl Offsets {
             self.remove_from_memory(&group, &topic, partition);
             return Ok(None);
         };
-        let value: OffsetCommitValue<'_> = decode_value(value)?;
+        let mut decoder = Decoder::new(value);
+        let version = decoder.i16()?;
+        let value = OffsetCommitValue::decode(&mut decoder, version)?;
+        let topic_id = decoder.remaining().try_into().ok().map(Uuid);
+        if topic_id.is_none() {
+            decoder.finish()?;
+        }
         let committed = CommittedOffset {
-            topic_id: None,
+            topic_id,
             offset: value.offset,
             leader_epoch: value.leader_epoch,
             metadata: value.metadata.into_owned(),
@@ -647,6 +655,15 @@ mod tests {
         offsets.expire(|_, _, committed| committed.offset == 3, &mut step);
         assert!(!offsets.has_any("h"));
         assert!(offsets.topics().is_empty() && offsets.by_topic.is_empty() && offsets.size_bytes() == 0);
+    }
+
+    /// The topic may be deleted and created again while no coordinator can write the tombstones.
+    #[test]
+    fn a_loaded_offset_keeps_its_topic_id() {
+        let mut offsets = replayed(&[(None, offset(12).record("g", "t", 0))]);
+        assert_eq!(offsets.fetch("g", "t", 0, false), FetchedOffset::Committed(&offset(12)));
+        offsets.remove_topic("t", |id| id == Some(TOPIC_ID), &mut Step::default());
+        assert_eq!(at(&offsets, 0), None);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::protocol::messages::txn_offset_commit::{
 use crate::protocol::{ErrorCode, Uuid};
 
 /// Maximum size of an offset record in bytes, excluding its strings.
-const RECORD_OVERHEAD_BYTES: usize = 60;
+const RECORD_OVERHEAD_BYTES: usize = 76;
 
 /// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;

@@ -147,6 +147,8 @@ pub(crate) struct Broker {
     pub(crate) remote_store: RefCell<Option<SimStore>>,
     /// The disk limit of the broker's later runs.
     pub(crate) max_disk: Cell<Option<MaxDisk>>,
+    /// True between `fill_disks` and `restore_disk_space`.
+    pub(crate) has_full_disk: Cell<bool>,
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
     /// Configuration of the latest run, which gives access to the per-core stats.
@@ -171,6 +173,7 @@ impl Broker {
             journal_dir_runs: Cell::new(0),
             remote_store: RefCell::default(),
             max_disk: Cell::new(None),
+            has_full_disk: Cell::new(false),
             deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
             ready,
             failures: Rc::default(),
@@ -323,6 +326,7 @@ impl Broker {
 
     /// Leaves at most `spare` bytes free on all disks, or on the disk of the data directory with index `only`.
     pub(crate) fn fill_disks(&self, only: Option<usize>, spare: u64) {
+        self.has_full_disk.set(true);
         self.world.set_disk_capacity(self.broker, DISK_BYTES);
         let data_dirs = self.data_dirs.borrow();
         match only {
@@ -333,6 +337,7 @@ impl Broker {
 
     /// Restores the full capacity of all disks.
     pub(crate) fn restore_disk_space(&self) {
+        self.has_full_disk.set(false);
         self.world.set_disk_capacity(self.broker, DISK_BYTES);
     }
 

@@ -1,6 +1,7 @@
 //! The checks of a cluster's logs and reports against the history.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use engine::controller::operations::api::{BalanceReport, OperationsRequest};
@@ -13,6 +14,7 @@ use super::features::Feature;
 use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP};
 use super::operator;
 use super::producers::Producer;
+use super::share_consumer::GROUP as SHARE_GROUP;
 use super::topics::ARCHIVE;
 use super::workload::{EARLIEST, EARLIEST_LOCAL, LATEST, Target, Workload, require, retry};
 use crate::connection::ConnectionLost;
@@ -135,7 +137,11 @@ async fn check_replicas_per_node(router: &mut Router) -> Result<(), ConnectionLo
 
 /// Writes records after the groups have stopped, also to a new partition, and checks that they are the groups' lag.
 async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
-    let groups = [(CLASSIC_GROUP, Feature::ClassicGroup), (CONSUMER_GROUP, Feature::ConsumerGroup)];
+    let groups = [
+        (CLASSIC_GROUP, Feature::ClassicGroup),
+        (CONSUMER_GROUP, Feature::ConsumerGroup),
+        (SHARE_GROUP, Feature::ShareGroup),
+    ];
     let groups: Vec<_> = groups.into_iter().filter(|(_, feature)| workload.has(*feature)).collect();
     if groups.is_empty() {
         return;
@@ -163,7 +169,9 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
         for _ in 0..LAG_ATTEMPTS {
             let expected = retry(router, async |router| expected_lag(workload, router, group).await).await;
             let reported = reported_lag(workload, group);
-            mismatch = (reported != expected).then(|| format!("expected {expected:?}, found {reported:?}"));
+            let is_right =
+                expected.keys().eq(reported.keys()) && expected.iter().all(|(topic, it)| it.contains(&reported[topic]));
+            mismatch = (!is_right).then(|| format!("expected {expected:?}, found {reported:?}"));
             if mismatch.is_none() {
                 break;
             }
@@ -173,21 +181,24 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
     }
 }
 
-/// Returns the offsets above the position at which the group's member has stopped, by topic.
+/// Returns the number of offsets above the position at which the group's member has stopped, by topic. The member of the
+/// share group may also have left earlier offsets unacknowledged.
 async fn expected_lag(
     workload: &Workload,
     router: &mut Router,
     group: &'static str,
-) -> Result<BTreeMap<String, u64>, ConnectionLost> {
+) -> Result<BTreeMap<String, RangeInclusive<u64>>, ConnectionLost> {
     let mut lag = BTreeMap::new();
     for target in workload.targets(router) {
-        let end = workload.list_offset(router, &target, LATEST).await?;
-        let committed = workload.committed.borrow().get(&(group, target.id)).copied();
-        let position = match committed {
-            Some(committed) => committed,
-            None => workload.list_offset(router, &target, EARLIEST).await?,
+        let end = workload.list_offset(router, &target, LATEST).await? as u64;
+        let position = match group {
+            SHARE_GROUP => workload.end_offsets.borrow().get(&target.id).copied(),
+            _ => workload.committed.borrow().get(&(group, target.id)).copied(),
         };
-        *lag.entry(target.topic).or_default() += (end - position) as u64;
+        let min = end - position.unwrap_or(0) as u64;
+        let max = if group == SHARE_GROUP { end } else { min };
+        let sum: &mut RangeInclusive<u64> = lag.entry(target.topic).or_insert(0..=0);
+        *sum = sum.start() + min..=sum.end() + max;
     }
     Ok(lag)
 }

@@ -12,6 +12,7 @@ use engine::protocol::messages::offset_fetch::{
 };
 use engine::protocol::{ErrorCode, Records};
 use engine::record::batches;
+use engine::record::control::parse_marker;
 use engine::shard::message::PartitionId;
 
 use super::features::Feature;
@@ -109,6 +110,9 @@ fn check_partition(
         let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();
         if batch.attributes().is_control() {
             aborted.retain(|transaction| !begun.contains(transaction));
+            if parse_marker(&batch).expect("the marker decodes").is_some_and(|marker| marker.committed) {
+                history.observe_commit_marker(id, batch.base_offset(), batch.producer_id());
+            }
         } else if !is_aborted {
             records.extend(record_ids(&batch).into_iter().filter(|(at, _)| *at >= offset));
         }

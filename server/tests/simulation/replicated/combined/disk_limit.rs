@@ -1,7 +1,8 @@
 //! The checker's rule for `--max-disk`, which it computes from the files on the simulated disks.
 //!
-//! The limit may delete records of a topic without tiered storage while a broker that has a replica is nearly full. A
-//! replica that was moved to the broker although it did not fit does not count, because the move must not have happened.
+//! The limit may delete records of a topic without tiered storage while a broker that has a replica is near the limit, or
+//! its disk is full. A replica that was moved to the broker although it did not fit does not count, because the move
+//! must not have happened.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,6 +33,8 @@ const NEARLY_FULL_BYTES: u64 = SPACE_BYTES - RECORD_BYTES / 4;
 const ARCHIVE_SEGMENT_BYTES: u64 = 128 << 10;
 const JOURNAL_BYTES: u64 = 1 << 20;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often per sample the checker looks for disks that the nemesis has filled.
+const TICKS_PER_SAMPLE: u32 = 100;
 /// How long a broker may delete records after the sample that has found it nearly full.
 const GRACE_MS: i64 = 3_000;
 
@@ -71,11 +74,14 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
 pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
     // For each replica that a move has brought to a broker, whether the broker has ever had space for it.
     let mut arrivals = vec![BTreeMap::new(); workload.layout.brokers];
-    loop {
-        io.sleep(SAMPLE_INTERVAL).await;
-        for (broker, arrivals) in workload.cluster().brokers().iter().zip(&mut arrivals) {
-            if let Some(image) = broker.image().filter(|_| broker.is_ready()) {
-                sample(&workload, broker, &image, arrivals);
+    let mut had_full_disk = vec![false; workload.layout.brokers];
+    for tick in (0..TICKS_PER_SAMPLE).cycle() {
+        io.sleep(SAMPLE_INTERVAL / TICKS_PER_SAMPLE).await;
+        for (index, broker) in workload.cluster().brokers().iter().enumerate() {
+            let has_full_disk = broker.has_full_disk.get();
+            let has_changed = std::mem::replace(&mut had_full_disk[index], has_full_disk) != has_full_disk;
+            if let Some(image) = broker.image().filter(|_| tick == 0 || has_changed) {
+                sample(&workload, broker, &image, &mut arrivals[index]);
             }
         }
     }
@@ -140,7 +146,7 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
             archive_starts.extend(directory.first_segment.map(|start| (id, start)));
         }
     }
-    if used_bytes >= NEARLY_FULL_BYTES {
+    if used_bytes >= NEARLY_FULL_BYTES || broker.has_full_disk.get() {
         history.occurred.insert(Feature::MaxDisk);
         deletable.into_iter().for_each(|id| history.allow_disk_limit_deletion(id, workload.now_ms() + GRACE_MS));
     }

@@ -6,6 +6,7 @@
 //!   committed and the reader uses `read_committed`.
 //! - `read_committed` receives a record only if its producer has asked to commit, and then receives all of the
 //!   transaction.
+//! - A commit marker ends only a transaction whose producer has asked to commit.
 //! - A restore loses only the records that were not uploaded, and the transactions of which they were a part.
 //!
 //! A request that has timed out can take effect at any later time, and a broker can have old metadata. The rules
@@ -80,6 +81,7 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Transaction {
+    producer_id: i64,
     is_commit_requested: bool,
     /// Whether the transaction is committed, as far as its producer or a reader has found out.
     is_committed: Option<bool>,
@@ -210,8 +212,8 @@ impl History {
         assert_eq!(known, number, "two records at offset {offset} of {}", self.name(id));
     }
 
-    pub(super) fn begin_transaction(&mut self) -> TransactionId {
-        self.transactions.push(Transaction::default());
+    pub(super) fn begin_transaction(&mut self, producer_id: i64) -> TransactionId {
+        self.transactions.push(Transaction { producer_id, ..Transaction::default() });
         self.transactions.len() - 1
     }
 
@@ -323,6 +325,19 @@ impl History {
             self.transactions[number]
         );
         self.transactions[number].is_committed = Some(true);
+    }
+
+    /// Checks that the producer has asked to commit the transaction that a commit marker at `offset` ends.
+    pub(super) fn observe_commit_marker(&self, id: PartitionId, offset: i64, producer_id: i64) {
+        let earlier = self.partitions[&id].offsets.range(..offset).rev();
+        let mut transactions =
+            earlier.filter_map(|(_, it)| Some(&self.transactions[self.records[*it].sent.transaction?]));
+        let last = transactions.find(|transaction| transaction.producer_id == producer_id);
+        assert!(
+            last.is_none_or(|transaction| transaction.is_commit_requested),
+            "uncommitted record: offset {offset} of {} commits {last:?}",
+            self.name(id)
+        );
     }
 
     /// Checks a read that has covered the offsets `covered`, and has returned the records `received`.

@@ -303,12 +303,24 @@ async fn reassign_randomly(workload: &Workload, router: &mut Router) -> Result<(
     if router.rng.one_in(8) {
         return reassign(router, &target.topic, target.id.partition, None).await.and(Err(ConnectionLost));
     }
+    if router.rng.one_in(3) {
+        // Another replica becomes the leader of every partition.
+        for target in targets.iter().filter(|target| target.view.isr.len() == target.view.replicas.len()) {
+            let mut replicas = target.view.replicas.clone();
+            replicas.rotate_right(1);
+            reassign(router, &target.topic, target.id.partition, Some(replicas)).await?;
+        }
+        return load::elect_preferred(router).await.and(Err(ConnectionLost));
+    }
     let count = choose_replica_count(workload, router, &target.topic);
-    let mut replicas = Vec::new();
+    // Half of the moves keep the leader as a replica.
+    let mut replicas =
+        Vec::from_iter(Some(target.view.leader).filter(|id| *id > 0 && count > 1 && router.rng.one_in(2)));
     while replicas.len() < count {
         let broker = router.random_broker();
         replicas.extend((!replicas.contains(&broker)).then_some(broker));
     }
+    replicas.reverse();
     let is_move = replicas.iter().any(|broker| !target.view.replicas.contains(broker));
     reassign(router, &target.topic, target.id.partition, Some(replicas)).await?;
     load::elect_preferred(router).await.and(require(is_move))

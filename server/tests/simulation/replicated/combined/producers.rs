@@ -220,8 +220,8 @@ impl Producer {
         require(!targets.is_empty())?;
         let targets: Vec<_> = (0..router.rng.between(1, 3)).map(|_| router.rng.pick(&targets).clone()).collect();
         let is_long = self.version >= 12 && router.rng.one_in(3);
-        let transaction = workload.history.borrow_mut().begin_transaction();
-        for _ in 0..if is_long { router.rng.between(3, 12) } else { router.rng.between(1, 5) } {
+        let transaction = workload.history.borrow_mut().begin_transaction(self.id);
+        for _ in 0..if is_long { router.rng.between(3, 16) } else { router.rng.between(1, 5) } {
             let target = router.rng.pick(&targets);
             if self.version < 12 {
                 self.attempt(router, async |router| self.add_partition(router, target).await).await?;

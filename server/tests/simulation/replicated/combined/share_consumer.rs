@@ -18,7 +18,7 @@ use engine::shard::message::PartitionId;
 use super::features::Feature;
 use super::operator;
 use super::topics::TOPICS;
-use super::workload::{Phase, Target, Workload, record_ids, require};
+use super::workload::{EARLIEST, Phase, Target, Workload, record_ids, require};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::replicated::{Router, ms};
@@ -105,6 +105,11 @@ impl Member {
         }
         let mut result = Ok(());
         for (leader, targets) in by_leader {
+            // Retention may still delete records that the member has not received.
+            for target in targets.iter().filter(|_| self.workload.has_reached(Phase::Draining)) {
+                let start = self.workload.list_offset(&mut self.router, target, EARLIEST).await?;
+                self.workload.history.borrow_mut().observe_start(target.id, start, self.workload.now_ms());
+            }
             result = self.fetch_from(leader, &targets).await.and(result);
         }
         result

@@ -322,19 +322,11 @@ pub(super) fn check_configs(
 }
 
 /// Returns the records that must accompany the change of a topic's configs to `after`. They empty the pointers if
-/// tiering is switched off (TS23). They resume a paused retention if the change sets every limit that remains (TS26).
+/// tiering is switched off (TS23).
 pub(super) fn on_configs_changed(context: &Context<'_>, topic_id: Uuid, after: &Configs) -> Vec<MetadataRecord> {
     let topic = &context.image.topics[&topic_id];
     if is_tiered(after) {
-        let config = TopicConfig::resolve(after, &context.image.broker_values(context.settings));
-        let is_set = |name: &str| after.contains_key(name) && after.get(name) != topic.configs.get(name);
-        let limits = [("retention.ms", config.retention_ms), ("retention.bytes", config.retention_bytes)];
-        let is_chosen = limits.iter().any(|(name, _)| is_set(name))
-            && limits.iter().all(|(name, limit)| is_set(name) || *limit < 0);
-        let partitions = context.image.remote.partitions_of(topic_id).take_while(|_| is_chosen);
-        return partitions
-            .filter_map(|partition| resumed(context.image, PartitionId { topic_id, partition }))
-            .collect();
+        return Vec::new();
     }
     let partitions = if is_tiered(&topic.configs) { topic.partitions.len() as i32 } else { 0 };
     let emptied = |partition| context.image.remote.pointer(topic_id, partition).switched_off();

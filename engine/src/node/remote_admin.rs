@@ -11,6 +11,7 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
+use self::backups::UNFINISHED_RESTORE;
 pub use self::backups::run_backups;
 pub use self::restore::{RestoreStep, Resumption, procedure};
 use super::Core;
@@ -24,6 +25,7 @@ use crate::metadata::image::LocalImage;
 use crate::metadata::remote::RemotePointer;
 use crate::protocol::{ApiError, ErrorCode};
 use crate::remote::adoption::{Candidate, Listing};
+use crate::remote::backup::Progress;
 use crate::remote::catalog::Catalog;
 use crate::remote::client::StoreClient;
 use crate::remote::memory::MemoryPool;
@@ -247,9 +249,16 @@ impl RemoteAdmin {
         // The check of the owner does without a listing if it must, but sweeps and backups do not.
         let checked = async {
             self.client.list(crate::remote::names::OWNERS, "").await?;
-            self.check_owner().await
+            self.check_owner().await?;
+            Progress::load(&self.client, &image.instance_id).await
         };
-        let store_error = checked.await.err().map(|error| error.to_string());
+        let checked = checked.await;
+        // The last backup may be older than the start or the end of a restore.
+        failures.retain(|reason| !reason.contains(UNFINISHED_RESTORE));
+        if checked.as_ref().is_ok_and(Progress::is_unfinished) {
+            failures.push(UNFINISHED_RESTORE.to_owned());
+        }
+        let store_error = checked.err().map(|error| error.to_string());
         Ok(BrokerStatus { store_error, failures, partitions, leaderless })
     }
 

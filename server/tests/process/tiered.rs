@@ -236,7 +236,7 @@ fn restore_after_losing_every_disk(name: u8, nodes: u8) {
     let (status, output) = tiered.remote(&["restore", "--confirm", "other"]);
     assert!(status == 1 && output.contains("nothing was changed"), "{output}");
     let (status, output) = tiered.remote(&["restore", "--confirm", &old_id]);
-    assert!(status == 0 && output.contains("Restored 1 topics and the offsets of 1 groups"), "{output}");
+    assert!(status == 0 && output.contains("Restored 1 topic and the offsets of 1 group"), "{output}");
     tiered.assert_records(9);
     assert_eq!(tiered.committed(), 9, "the saved offset is lowered to the end of the restored log");
     assert!(tiered.producer_id() > early_producer + i64::from(i32::MAX));

@@ -35,6 +35,10 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between the warnings that the retention of restored partitions is still paused.
 const REMINDER_INTERVAL: Duration = Duration::from_hours(1);
 
+/// The reason why a cluster writes no backups between the start and the end of its restore.
+pub(super) const UNFINISHED_RESTORE: &str =
+    "the restore has not finished, so this cluster writes no backups; run `corelog remote restore` again";
+
 /// The condition under which unchanged contents are saved.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rewrite {
@@ -86,7 +90,11 @@ pub async fn run_backups(core: Core) {
         if !is_ready || error.is_some() || prune_error.is_some() {
             delay = delay.min(MAX_RETRY_DELAY);
         }
+        let is_unfinished = |error: &ApiError| error.message.as_deref() == Some(UNFINISHED_RESTORE);
         match (&error, &last_error) {
+            (Some(error), last) if is_unfinished(error) && !last.as_ref().is_some_and(is_unfinished) => {
+                tracing::warn!("{UNFINISHED_RESTORE}")
+            }
             (Some(ApiError { message: Some(message), .. }), None) => {
                 tracing::error!("cannot back up the metadata and group offsets; will retry. {message}")
             }
@@ -98,6 +106,7 @@ pub async fn run_backups(core: Core) {
         let reason = match (store_error.and_then(|error| error.message.as_deref()), prune_error) {
             // The status checks the owner itself, so it is right at once after a claim or a restore.
             _ if wrong_store_errors() > errors_before => None,
+            _ if last_error.as_ref().is_some_and(is_unfinished) => Some(UNFINISHED_RESTORE.to_owned()),
             (Some(message), _) => Some(format!("the backups are out of date ({})", message.trim_end_matches('.'))),
             (None, error) => error.map(|error| format!("old backups remain ({error})")),
         };
@@ -237,7 +246,7 @@ impl Backups {
         self.admin.check_owner().await?;
         let own = self.admin.image().instance_id.clone();
         if !self.is_for_restore && Progress::load(&self.admin.client, &own).await?.is_unfinished() {
-            return Err(invalid("A restore has not finished. Run `corelog remote restore` again."));
+            return Err(invalid(UNFINISHED_RESTORE));
         }
         // A failed write may take effect.
         self.written.remove(&directory);

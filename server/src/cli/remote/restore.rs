@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::Survey;
+use crate::admin::units::count;
 use crate::admin::{AdminClient, Target};
 use crate::cli::args::{ClientArgs, ConfirmArgs, ask};
 use crate::cli::outcome::{Failure, with_period};
@@ -57,8 +58,11 @@ pub(super) fn run(
     }
     client.say(&render_preview(&preview));
     let typed = confirm.unwrap_or_else(|| ask("Type the old cluster's id to continue:"));
+    let id = &preview.cluster_id;
+    if typed.is_empty() {
+        return Err(Failure::usage(format!("Nothing was changed. To restore the cluster, add --confirm={id}")));
+    }
     if !preview.is_confirmed_by(&typed) {
-        let id = &preview.cluster_id;
         return Err(
             format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed").into()
         );
@@ -104,10 +108,13 @@ fn render_preview(preview: &Preview) -> String {
     }
     lines.extend_from_slice(&preview.problems);
     lines.push(format!(
-        "The backup has the offsets of {groups} groups. {settings} configs and quotas and {acls} ACLs will be \
-         restored.\n\
-         Records that were not uploaded are lost, and topics without tiered storage return empty. No restored record\n\
-         expires until you resume the retention. If the old cluster still runs, it can no longer use the store."
+        "The restore brings back the offsets of {}, {} and {}.\n\
+         Records that were not uploaded and the positions of share groups are lost, and topics without tiered storage\n\
+         return empty. No restored record expires until you resume the retention. If the old cluster still runs, it can\n\
+         no longer use the store.",
+        count(groups, "group"),
+        count(settings, "setting"),
+        count(acls, "ACL")
     ));
     lines.join("\n")
 }
@@ -115,12 +122,14 @@ fn render_preview(preview: &Preview) -> String {
 fn render_report(report: &Report) -> String {
     let Report { topics, groups, paused_topics, .. } = report;
     let mut lines = vec![format!(
-        "Restored {topics} topics and the offsets of {groups} groups. Create the SCRAM users again, if there were any."
+        "Restored {} and the offsets of {}. Create the SCRAM users again, if there were any.",
+        count(topics, "topic"),
+        count(groups, "group")
     )];
     if *paused_topics > 0 {
         lines.push(format!(
-            "The retention of {paused_topics} topics is paused. Check it, and then run `corelog remote \
-             resume-retention`."
+            "The retention of {} is paused. Check it, and then run `corelog remote resume-retention`.",
+            count(paused_topics, "topic")
         ));
     }
     lines.extend(report.problems.iter().chain(&report.failures).map(|text| with_period(text)));
@@ -186,9 +195,10 @@ pub(super) fn resume_retention(
         client.say(&table(["TOPIC", "PARTITIONS", "RETENTION", "PAST RETENTION"], topics.iter().map(row)));
     }
     let question = format!(
-        "Resume the retention of {} topics? This deletes {expired} uploaded records at once. To keep them, first raise \
-         the retention with `corelog topic alter`.",
-        topics.len()
+        "Resume the retention of {}? This deletes {} at once. To keep records, first raise the retention with \
+         `corelog topic alter`.",
+        count(topics.len(), "topic"),
+        count(expired, "uploaded record")
     );
     let resumes = !topics.is_empty() && confirm.confirm(&question)?;
     for paused in topics.iter().filter(|_| resumes) {
@@ -200,8 +210,12 @@ pub(super) fn resume_retention(
     client.print(&json!({ "topics": topics, "resumed": resumes, "failures": failures }), |_| match () {
         () if !failures.is_empty() => failures.join("\n"),
         () if topics.is_empty() => "No retention is paused.".to_owned(),
-        () if resumes => format!("Resumed the retention of {} topics. {expired} records expire now.", topics.len()),
-        () => format!("{expired} records would expire now. Nothing was changed."),
+        () if resumes => format!(
+            "Resumed the retention of {}. It deletes {} now.",
+            count(topics.len(), "topic"),
+            count(expired, "record")
+        ),
+        () => format!("{} would expire now. Nothing was changed.", count(expired, "record")),
     });
     Ok(failures.is_empty() && survey.problems.is_empty())
 }

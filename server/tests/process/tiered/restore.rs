@@ -1,5 +1,6 @@
 //! Tests `corelog remote restore` and `resume-retention` on a single node.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
@@ -129,8 +130,24 @@ fn a_second_run_restores_the_remaining_offsets() {
         directories.len()
     };
     assert_eq!(clusters_with_backup(), 1);
+    assert!(cli.run("remote status").expect_status(3).stdout.contains("the restore has not finished"));
     cli.run(&format!("{restore} --skip-failed")).expect_status(3);
     await_some("the first backup", || (clusters_with_backup() == 2).then_some(()));
+}
+
+#[test]
+fn a_skipped_topic_is_no_reason_to_delete_its_successor() {
+    let (mut tiered, cli) = Tiered::without_topic(146, &[]);
+    tiered.fill("t", "");
+    let restore = tiered.lose(&[]);
+    cli.ok("topic create t");
+    cli.run(&format!("{restore} --skip-failed")).expect_status(3);
+    await_some("the first backup", || {
+        let directories = BTreeSet::from_iter(tiered.objects("/metadata/").iter().map(|it| it.with_file_name("")));
+        (directories.len() == 2).then_some(())
+    });
+    let output = cli.run(&tiered.lose(&[])).expect_status(3).stdout;
+    assert!(output.contains("a second topic named t") && !output.contains("topic delete"), "{output}");
 }
 
 #[test]

@@ -327,7 +327,7 @@ fn plan_topic(
 
 /// Leaves one topic of each name in the plan, and none whose name this cluster uses.
 fn resolve_names(backup: &Backup, plan: &mut Plan) {
-    let existing: BTreeMap<_, _> = backup.existing.iter().map(|(id, (name, _))| (name, id)).collect();
+    let existing: BTreeMap<_, _> = backup.existing.iter().map(|(id, (name, _))| (name.clone(), id.clone())).collect();
     let saved: BTreeSet<_> = backup.topics.contents.iter().map(|topic| &topic.id).collect();
     let mut all = std::mem::take(&mut plan.topics);
     all.sort_by(|one, two| one.topic.name.cmp(&two.topic.name).then(two.position.cmp(&one.position)));
@@ -347,15 +347,23 @@ fn resolve_names(backup: &Backup, plan: &mut Plan) {
         rest.push(planned);
     }
     rest.sort_by_key(|planned| !saved.contains(&planned.topic.id));
-    let mut taken = BTreeSet::new();
+    let mut taken = existing;
     for planned in rest {
         let SavedTopic { name, id, .. } = &planned.topic;
-        if existing.get(name).is_some_and(|other| *other != id) || !taken.insert(name.clone()) {
-            let reason =
-                format!("another topic already exists with its name. Delete that with `corelog topic delete {name}`");
-            plan.failures.insert(id.clone(), not_restored(name, &reason));
-        } else {
+        let other = taken.entry(name.clone()).or_insert_with(|| id.clone());
+        if other == id {
             plan.topics.push(planned);
+        } else if saved.contains(other) {
+            plan.problems.push(format!(
+                "The store has a second topic named {name}, with the id {id}. It is not restored, because the backup has \
+                 another topic of that name. Its objects are kept."
+            ));
+        } else {
+            let reason = format!(
+                "the topic with the id {other} has its name. If you do not need the records of that topic, delete it \
+                 with `corelog topic delete {name}`"
+            );
+            plan.failures.insert(id.clone(), not_restored(name, &reason));
         }
     }
 }

@@ -237,7 +237,10 @@ fn a_retention_that_the_store_has_missed_deletes_nothing_until_it_is_resumed() {
     assert_eq!((site.offsets(Kept), site.offsets(Short)), (0..10, 9..9));
     site.retry(async |router| load::set_config(router, TOPIC_RESOURCE, "kept", "retention.ms", "1000").await);
     site.wait(2);
-    assert_eq!(site.offsets(Kept), 10..10, "a retention that the operator sets takes effect");
+    assert_eq!(site.offsets(Kept), 0..10, "a config change does not end the pause");
+    site.retry(async |router| resume_retention(router, "kept").await);
+    site.wait(2);
+    assert_eq!(site.offsets(Kept), 10..10);
 }
 
 #[test]

@@ -289,9 +289,9 @@ fn apply(admin: &AdminClient, client: &ClientArgs, plan: &OffsetPlan, confirm: C
 }
 
 fn delete(admin: &AdminClient, client: &ClientArgs, name: &str, topic: Option<&str>, confirm: ConfirmArgs) -> Outcome {
-    let group = admin.existing_group(name)?;
+    let group = if topic.is_some() { admin.measured_group(name)? } else { admin.existing_group(name)? };
     let offsets = match topic {
-        Some(topic) => group.committed_in(topic)?.len(),
+        Some(topic) => group.positioned_in(topic)?.len(),
         None => group.check_stopped().map(|()| group.partitions.iter().filter(|it| it.committed.is_some()).count())?,
     };
     let subject = escape(&match topic {

@@ -247,4 +247,6 @@ fn partitions_without_a_commit_are_shown() {
     ];
     let has_all = |text: String| samples.iter().all(|sample| text.contains(sample));
     await_some("the lag is exported", || has_all(get(metrics, "/metrics").1).then_some(()));
+    cli.ok("group seek billing --to latest --yes");
+    assert_eq!(column(&cli, "billing", "committed"), json!([13, 0]), "a partition with only a baseline moves too");
 }

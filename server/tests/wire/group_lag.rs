@@ -174,3 +174,27 @@ fn the_lag_of_a_consumer_group_follows_its_subscription() {
         assert_eq!(reported(&io, &mut client).await, []);
     });
 }
+
+#[test]
+fn a_long_group_id_with_many_absent_topics_writes_little() {
+    let broker = broker(4, 1);
+    let appended = || broker.metric(|core| core.journal.appended_bytes.get());
+    for group in ["g".repeat(32_000), "g".repeat(256)] {
+        let before = appended();
+        broker.run_client(|io, address| async move {
+            let topics = (0..1_000).map(|number| format!("absent-{number}").into()).collect();
+            let subscription = ConsumerProtocolSubscription { topics, ..Default::default() };
+            let metadata = encode_value(&subscription, 0).expect("it fits").to_vec().into();
+            let join = JoinGroupRequest {
+                group_id: group.into(),
+                protocol_type: "consumer".into(),
+                session_timeout_ms: 60_000,
+                protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata }],
+                ..Default::default()
+            };
+            assert_eq!(Client::connect(&io, address, "c").await.request(&join, 0).await.error_code, 0);
+        });
+        broker.run_for(Duration::from_secs(1));
+        assert!(appended() - before < 200_000, "{} bytes", appended() - before);
+    }
+}

@@ -24,8 +24,13 @@ use crate::protocol::{DecodeError, Uuid};
 const UNKNOWN_OFFSET: i64 = -1;
 /// Estimated memory of a topic's baselines in bytes, without the names and offsets.
 const TOPIC_BYTES: usize = 200;
-/// A group with this many topics gets no further baselines for topics that do not exist. Clients choose those names.
-const MAX_TOPICS_WITH_ABSENT: usize = 1_000;
+/// The most topics that do not exist in which a group has baselines. Clients choose those names.
+const MAX_ABSENT_TOPICS: usize = 64;
+/// The record of each topic repeats the group id. An id up to this length may be repeated for any number of topics.
+const MAX_SHORT_ID_BYTES: usize = 256;
+/// The most bytes that the repetitions of a longer id may take beyond that length. The group's further topics get no
+/// baselines.
+const MAX_LONG_ID_TOTAL_BYTES: usize = 64 << 10;
 /// No topic has a longer name.
 const MAX_TOPIC_NAME_BYTES: usize = 249;
 
@@ -260,8 +265,10 @@ impl GroupCoordinator {
         }
         let time_ms = context.wall_clock_ms;
         let mut topic_count = self.baselines.topics(id).count();
+        let max_topics = MAX_LONG_ID_TOTAL_BYTES.checked_div(id.len().saturating_sub(MAX_SHORT_ID_BYTES));
+        let mut absent_count = self.baselines.topics(id).filter(|name| context.topics.get(name).is_none()).count();
         for name in &used {
-            if self.baselines.get(id, name).is_some() {
+            if max_topics.is_some_and(|max| topic_count >= max) || self.baselines.get(id, name).is_some() {
                 continue;
             }
             let topic = context.topics.get(name);
@@ -269,13 +276,14 @@ impl GroupCoordinator {
             let fits_in_record = absent.bytes(id, name) <= context.max_record_bytes;
             let baselines = match topic {
                 Some(topic) => TopicBaselines { topic_id: topic.id, partitions: topic.partitions, ..absent },
-                None if topic_count < MAX_TOPICS_WITH_ABSENT && name.len() <= MAX_TOPIC_NAME_BYTES => absent,
+                None if absent_count < MAX_ABSENT_TOPICS && name.len() <= MAX_TOPIC_NAME_BYTES => absent,
                 None => continue,
             };
             let memory_left = context.memory_left.checked_sub(baselines.bytes(id, name));
             let Some(memory_left) = memory_left.filter(|_| fits_in_record) else { continue };
             context.memory_left = memory_left;
             topic_count += 1;
+            absent_count += usize::from(topic.is_none());
             self.baselines.write(id, name, baselines, step);
             step.new_baselines.extend(topic.map(|topic| NewBaselines { group: id.to_owned(), topic, time_ms }));
         }

@@ -82,6 +82,13 @@ fn is_transient(lag: &GroupPartitionLag) -> bool {
 }
 
 impl AdminClient {
+    /// Returns the group `name` with its lag, and thus also with the partitions in which it has only a baseline.
+    pub(crate) fn measured_group(&self, name: &str) -> AdminResult<GroupDescription> {
+        let mut group = self.existing_group(name)?;
+        self.measure_lag(std::slice::from_mut(&mut group))?;
+        Ok(group)
+    }
+
     /// Fills in the lag of `groups`, and adds the partitions without a committed offset. If a coordinator reports no
     /// lag, as in Apache Kafka, the leaders are asked for their high watermarks.
     pub(crate) fn measure_lag(&self, groups: &mut [GroupDescription]) -> AdminResult<()> {

@@ -45,10 +45,11 @@ impl GroupDescription {
         Err(still_running(&self.name, &format!(" ({}@{}{others})", member.client_id, member.host)))
     }
 
-    /// Returns the partitions of `topic` in which the group has an offset, or [`ErrorKind::NotFound`].
-    pub(crate) fn committed_in(&self, topic: &str) -> AdminResult<Vec<i32>> {
-        let committed = self.partitions.iter().filter(|it| it.topic == topic && it.committed.is_some());
-        let partitions: Vec<i32> = committed.map(|it| it.partition).collect();
+    /// Returns the partitions of `topic` in which the group has an offset or a baseline, or [`ErrorKind::NotFound`].
+    pub(crate) fn positioned_in(&self, topic: &str) -> AdminResult<Vec<i32>> {
+        let positioned =
+            self.partitions.iter().filter(|it| it.topic == topic && it.committed.or(it.lag_from).is_some());
+        let partitions: Vec<i32> = positioned.map(|it| it.partition).collect();
         if partitions.is_empty() {
             let name = &self.name;
             let message = format!("Group {name} has no offsets in topic {topic}; run `corelog group describe {name}`");
@@ -259,7 +260,7 @@ impl AdminClient {
 
     /// Deletes a group's offsets in `topic`. No member may subscribe to the topic, and a share group must have none.
     pub(crate) fn delete_group_offsets(&self, group: &GroupDescription, topic: &str) -> AdminResult<()> {
-        let (name, partitions) = (group.name.as_str(), group.committed_in(topic)?);
+        let (name, partitions) = (group.name.as_str(), group.positioned_in(topic)?);
         let check = |topic, code| check_change(ApiKey::OffsetDelete, name, topic, code);
         if group.kind == GroupKind::Share {
             let topics = vec![DeleteShareGroupOffsetsRequestTopic { topic_name: topic.into() }];

@@ -79,9 +79,14 @@ impl AdminClient {
     /// Plans to move a group in the partitions of `topics`, or in all its partitions if there are none. With `topics`,
     /// the group need not exist.
     pub(crate) fn plan_seek(&self, name: &str, to: SeekTarget, topics: &[TopicSelection]) -> AdminResult<OffsetPlan> {
-        let group = if topics.is_empty() { Some(self.existing_group(name)?) } else { self.find_group(name)? };
+        let group = if topics.is_empty() { Some(self.measured_group(name)?) } else { self.find_group(name)? };
         let old = committed(group.as_ref());
-        let ids = if topics.is_empty() { old.keys().cloned().collect() } else { self.select(topics)? };
+        // A partition with only a baseline has no offset to shift.
+        let has_baseline = |it: &&GroupPartition| it.lag_from.is_some() && !matches!(to, SeekTarget::Shift(_));
+        let with_baseline =
+            group.iter().flat_map(|group| &group.partitions).filter(has_baseline).map(GroupPartition::id);
+        let ids =
+            if topics.is_empty() { old.keys().cloned().chain(with_baseline).collect() } else { self.select(topics)? };
         if ids.is_empty() {
             return Err(AdminError::invalid(format!("Group {name} has no offsets; name the topics with --topic")));
         }
@@ -115,7 +120,15 @@ impl AdminClient {
         if from == to {
             return Err(AdminError::invalid("The two groups must differ"));
         }
-        let (source, target, selected) = (self.existing_group(from)?, self.find_group(to)?, self.select(topics)?);
+        let mut source = self.measured_group(from)?;
+        let target = self.find_group(to)?;
+        let selected = self.select(topics)?;
+        // A share group starts at the baseline of a partition without older records, such as an added one.
+        for partition in
+            source.partitions.iter_mut().filter(|it| source.kind == GroupKind::Share && it.not_started == 0)
+        {
+            partition.committed = partition.committed.or(partition.lag_from);
+        }
         let (mut copied, old) = (committed(Some(&source)), committed(target.as_ref()));
         copied.retain(|id, _| topics.is_empty() || selected.contains(id));
         if copied.is_empty() {

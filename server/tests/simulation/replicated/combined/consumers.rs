@@ -110,7 +110,9 @@ fn check_partition(
         let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();
         if batch.attributes().is_control() {
             aborted.retain(|transaction| !begun.contains(transaction));
-            if parse_marker(&batch).expect("the marker decodes").is_some_and(|marker| marker.committed) {
+            // Compaction can leave a control batch empty.
+            let marker = (batch.record_count() > 0).then(|| parse_marker(&batch).expect("the marker decodes"));
+            if marker.flatten().is_some_and(|marker| marker.committed) {
                 history.observe_commit_marker(id, batch.base_offset(), batch.producer_id());
             }
         } else if !is_aborted {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use engine::io::Io;
 use engine::limits::{CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES};
+use engine::memory::Class;
 use engine::metadata::MetadataImage;
 use engine::node::{BypassPolicy, MaxDisk};
 use engine::shard::message::PartitionId;
@@ -31,6 +32,7 @@ const SPACE_BYTES: u64 = RECORD_BYTES + (4 << 20);
 const NEARLY_FULL_BYTES: u64 = SPACE_BYTES - RECORD_BYTES / 4;
 /// An upper bound on the preallocation of a segment of the archive.
 const ARCHIVE_SEGMENT_BYTES: u64 = 128 << 10;
+const BLOCK_BYTES: u64 = 4_096;
 const JOURNAL_BYTES: u64 = 1 << 20;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often per sample the checker looks for disks that the nemesis has filled.
@@ -103,7 +105,7 @@ fn list_directories(broker: &Broker) -> BTreeMap<String, Directory> {
         }
         let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let directory = directories.entry(path.parent().map(name).unwrap_or_default()).or_default();
-        directory.bytes += bytes;
+        directory.bytes += bytes.next_multiple_of(BLOCK_BYTES);
         let base_offset = name(&path).strip_suffix(".log").and_then(|offset| offset.parse().ok());
         directory.first_segment = directory.first_segment.into_iter().chain(base_offset).min();
     }
@@ -114,7 +116,9 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
     let mut history = workload.history.borrow_mut();
     let directories = list_directories(broker);
     let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
-    let mut used_bytes = file_bytes;
+    // The records that only the journal has, such as those of the internal topics, count with their preallocation.
+    let undrained: i64 = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get()).sum();
+    let mut used_bytes = file_bytes + 2 * undrained as u64;
     let mut deletable = Vec::new();
     let mut archive_starts = Vec::new();
     for id in history.partitions() {

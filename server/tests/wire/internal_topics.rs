@@ -27,7 +27,7 @@ use crate::harness::{Client, TestBroker};
 use crate::limits::random_id;
 
 const OFFSETS: &str = "__consumer_offsets";
-/// With this name, the log becomes large enough for a snapshot at about 14,150 committed offsets.
+/// With this name, the log becomes large enough for a snapshot at about 11,650 committed offsets.
 const GROUP: &str = "billing";
 /// The partitions in each offset commit.
 const PARTITIONS: i32 = 200;
@@ -92,17 +92,17 @@ fn read(broker: &TestBroker, fetch_offset: i64, isolation_level: i8) -> Result<R
 #[test]
 fn reader_a_minute_behind_sees_every_commit() {
     let broker = started(256 << 20, &[], 0);
-    commit(&broker, 0..71, PARTITIONS);
+    commit(&broker, 0..59, PARTITIONS);
     broker.run_for(Duration::from_secs(61));
     // Two records after the first commit hold the group's baselines.
-    assert_eq!(read(&broker, 14_002, 0).map(|found| found.start), Ok(14_002));
+    assert_eq!(read(&broker, 11_602, 0).map(|found| found.start), Ok(11_602));
     assert_eq!(read(&broker, 0, 0).map(|found| found.start), Ok(0));
 
     broker.run_for(Duration::from_secs(61));
-    for (offset, isolation_level) in [(0, 0), (14_000, 0), (14_199, 1)] {
-        assert_eq!(read(&broker, offset, isolation_level), Ok(14_202..14_403), "only the snapshot remains");
+    for (offset, isolation_level) in [(0, 0), (11_600, 0), (11_799, 1)] {
+        assert_eq!(read(&broker, offset, isolation_level), Ok(11_802..12_003), "only the snapshot remains");
     }
-    for invalid in [-1, 14_404] {
+    for invalid in [-1, 12_004] {
         assert_eq!(read(&broker, invalid, 0), Err(ErrorCode::OffsetOutOfRange.code()));
     }
 }
@@ -111,14 +111,13 @@ fn reader_a_minute_behind_sees_every_commit() {
 fn reader_reaches_the_end_of_a_log_without_live_keys() {
     let broker = started(256 << 20, &[("internal.topic.min.retention.ms", "0")], 0);
     // The tombstones of the deleted topic make the log large enough for a snapshot, which is empty.
-    commit(&broker, 0..70, PARTITIONS);
-    commit(&broker, 70..71, 100);
+    commit(&broker, 0..58, PARTITIONS);
     broker.run_client(|io, address| async move {
         let request = DeleteTopicsRequest { topic_names: vec!["t".into()], timeout_ms: 1000, ..Default::default() };
         Client::connect(&io, address, "admin").await.request(&request, 5).await;
     });
     broker.run_for(SETTLE);
-    assert_eq!(read(&broker, 5, 0), Ok(14_302..14_303), "an empty batch moves the reader to the end offset");
+    assert_eq!(read(&broker, 5, 0), Ok(11_802..11_803), "an empty batch moves the reader to the end offset");
 }
 
 #[test]

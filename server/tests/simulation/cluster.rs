@@ -512,11 +512,13 @@ impl Broker {
         self.watch.first_core().filter(|_| self.is_running()).map(|core| core.image().share())
     }
 
-    /// Returns the files in the data directories of the latest run, with their lengths.
+    /// Returns the files in the data directories and the journal directory of the latest run, with their lengths.
     pub(crate) fn data_files(&self) -> Vec<(PathBuf, u64)> {
         let data_dirs = self.data_dirs.borrow();
         let mut files = self.world.files(self.broker);
-        files.retain(|(path, _)| data_dirs.iter().any(|dir| path.starts_with(dir)));
+        files.retain(|(path, _)| {
+            data_dirs.iter().any(|dir| path.starts_with(dir)) || path.starts_with(self.journal_dir.get())
+        });
         files
     }
 

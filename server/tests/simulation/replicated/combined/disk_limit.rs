@@ -26,10 +26,12 @@ use crate::replicated::Router;
 
 /// The bytes of records that a broker with a metadata log can store before it deletes some.
 const RECORD_BYTES: u64 = 4 << 20;
-/// The bytes that a broker can store apart from its journals. The metadata log preallocates 4 MiB.
-const SPACE_BYTES: u64 = RECORD_BYTES + (4 << 20);
-/// The usage from which the checker allows deletions. The difference covers checkpoints and the delay of a sample.
-const NEARLY_FULL_BYTES: u64 = SPACE_BYTES - RECORD_BYTES / 4;
+/// The bytes that the metadata log preallocates.
+const METADATA_BYTES: u64 = 4 << 20;
+/// The checker allows deletions this far below the broker's threshold, for the delay between two samples.
+const TOLERANCE_BYTES: u64 = RECORD_BYTES / 5;
+/// The percentage of the limit above which a broker deletes records.
+const THRESHOLD_PERCENT: u64 = 90;
 /// An upper bound on the preallocation of a segment of the archive.
 const ARCHIVE_SEGMENT_BYTES: u64 = 128 << 10;
 const BLOCK_BYTES: u64 = 4_096;
@@ -40,7 +42,7 @@ const TICKS_PER_SAMPLE: u32 = 100;
 /// How long a broker may delete records after the sample that has found it nearly full.
 const GRACE_MS: i64 = 3_000;
 
-/// Gives `broker` a limit that leaves [`SPACE_BYTES`] if it runs with `shards` shards.
+/// Gives `broker` a limit that leaves [`RECORD_BYTES`] if it runs with `shards` shards.
 pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
     broker.set_disk_options(DELETION_STEP_BYTES, if has_journal_dir { u64::MAX } else { 0 });
     let options = BrokerOptions { journal_bytes: JOURNAL_BYTES, memory_bytes: MEMORY_BYTES, ..broker.options() };
@@ -49,8 +51,9 @@ pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
     let reserve_bytes = JOURNAL_BYTES + bypassed_bytes + CHECKPOINT_RESERVE_BYTES + (1 << 20);
     // A data directory without a journal has a reserve of its own.
     let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES + (3 << 20) } else { 0 };
-    let low_water = shards as u64 * (JOURNAL_BYTES + reserve_bytes) + metadata_reserve_bytes + SPACE_BYTES;
-    broker.max_disk.set(Some(MaxDisk::Bytes(low_water / 90 * 100)));
+    let low_water =
+        shards as u64 * (JOURNAL_BYTES + reserve_bytes) + metadata_reserve_bytes + METADATA_BYTES + RECORD_BYTES;
+    broker.max_disk.set(Some(MaxDisk::Bytes(low_water / THRESHOLD_PERCENT * 100)));
     broker.set_options(options);
 }
 
@@ -63,7 +66,7 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
     };
     for target in retry(router, list).await {
         // A restore may have placed several partitions on one broker.
-        let percent = if workload.generation == 0 { *router.rng.pick(&[10, 45, 45, 70]) } else { 10 };
+        let percent = if workload.generation == 0 { *router.rng.pick(&[10, 55, 55, 55]) } else { 10 };
         for _ in 0..RECORD_BYTES / 100 * percent / BULK_VALUE_BYTES as u64 {
             let batch = producer.batch(router, &target, 1, BULK_VALUE_BYTES, None);
             retry(router, async |router| producer.deliver(router, &batch).await).await;
@@ -96,11 +99,11 @@ struct Directory {
     first_segment: Option<i64>,
 }
 
-/// Returns the broker's directories by name, except those of the journals.
+/// Returns the broker's directories by name, without the journal files.
 fn list_directories(broker: &Broker) -> BTreeMap<String, Directory> {
     let mut directories = BTreeMap::<String, Directory>::new();
     for (path, bytes) in broker.data_files() {
-        if path.components().any(|name| name.as_os_str() == "@journal") {
+        if path.extension().is_some_and(|extension| extension == "journal") {
             continue;
         }
         let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -116,9 +119,11 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
     let mut history = workload.history.borrow_mut();
     let directories = list_directories(broker);
     let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
-    // The records that only the journal has, such as those of the internal topics, count with their preallocation.
-    let undrained: i64 = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get()).sum();
-    let mut used_bytes = file_bytes + 2 * undrained as u64;
+    let threshold = broker.max_disk.get().expect("the broker has a limit").bytes_on(0) / 100 * THRESHOLD_PERCENT;
+    let journal_bytes = broker.shards() as u64 * JOURNAL_BYTES;
+    let mut used_bytes = file_bytes + journal_bytes;
+    let undrained = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get() as u64).sum();
+    let mut undrained_internal_bytes: u64 = undrained;
     let mut deletable = Vec::new();
     let mut archive_starts = Vec::new();
     for id in history.partitions() {
@@ -131,7 +136,9 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
         let directory = directories.get(&history.name(id)).copied().unwrap_or_default();
         // Records count before they have reached their segments.
         let log_bytes = history.max_bytes_from(id, history.offsets(id).start);
-        let fits = file_bytes - directory.bytes + log_bytes <= SPACE_BYTES;
+        undrained_internal_bytes = undrained_internal_bytes.saturating_sub(log_bytes.saturating_sub(directory.bytes));
+        // A journal that has not grown yet has half of its size.
+        let fits = file_bytes + journal_bytes / 2 - directory.bytes + log_bytes <= threshold;
         if topic.name == ARCHIVE && state.adding.contains(&broker.node_id) {
             arrivals.entry(id).or_insert(fits);
         }
@@ -150,7 +157,8 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
             archive_starts.extend(directory.first_segment.map(|start| (id, start)));
         }
     }
-    if used_bytes >= NEARLY_FULL_BYTES || broker.has_full_disk.get() {
+    used_bytes += 2 * undrained_internal_bytes;
+    if used_bytes + TOLERANCE_BYTES >= threshold || broker.has_full_disk.get() {
         history.occurred.insert(Feature::MaxDisk);
         deletable.into_iter().for_each(|id| history.allow_disk_limit_deletion(id, workload.now_ms() + GRACE_MS));
     }

@@ -26,7 +26,7 @@ use engine::shard::message::PartitionId;
 
 use super::audit;
 use super::features::Feature;
-use super::topics::{self, ARCHIVE, SCRATCH, TABLE};
+use super::topics::{self, ARCHIVE, EVENTS, SCRATCH, TABLE};
 use super::workload::{Phase, Target, Workload, require, retry};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
@@ -36,12 +36,13 @@ use crate::replicated::{Router, load, ms};
 
 /// The highest partition count of a topic during the faults.
 const MAX_PARTITIONS: i32 = 4;
-/// The features that have an action in [`act`].
-const ACTIONS: [Feature; 8] = [
+/// The features that have an action in [`act`]. One that is listed twice is chosen twice as often.
+const ACTIONS: [Feature; 9] = [
     Feature::DeleteRecords,
     Feature::AddedPartitions,
     Feature::RecreatedTopics,
     Feature::ConfigChanges,
+    Feature::Reassignment,
     Feature::Reassignment,
     Feature::Drain,
     Feature::Decommission,
@@ -299,7 +300,11 @@ fn choose_replica_count(workload: &Workload, router: &mut Router, topic: &str) -
 
 async fn reassign_randomly(workload: &Workload, router: &mut Router) -> Result<(), ConnectionLost> {
     let targets = workload.all_targets(router);
-    let target = router.rng.pick(&targets);
+    // Most moves concern the topics with the most state.
+    let preferred = *router.rng.pick(&[EVENTS, EVENTS, ARCHIVE]);
+    let candidates: Vec<_> = targets.iter().filter(|it| it.topic == preferred || router.rng.one_in(4)).collect();
+    require(!candidates.is_empty())?;
+    let target = *router.rng.pick(&candidates);
     if router.rng.one_in(8) {
         return reassign(router, &target.topic, target.id.partition, None).await.and(Err(ConnectionLost));
     }

@@ -218,10 +218,15 @@ impl Producer {
         // A request without a topic id could reach the next topic of that name.
         targets.retain(|target| self.version >= 13 || target.topic != SCRATCH);
         require(!targets.is_empty())?;
+        let is_long = self.version >= 12 && router.rng.one_in(2);
+        let first_targets: Vec<_> = targets.iter().filter(|it| is_long && it.topic == EVENTS).cloned().collect();
         let targets: Vec<_> = (0..router.rng.between(1, 3)).map(|_| router.rng.pick(&targets).clone()).collect();
-        let is_long = self.version >= 12 && router.rng.one_in(3);
         let transaction = workload.history.borrow_mut().begin_transaction(self.id);
-        for _ in 0..if is_long { router.rng.between(3, 16) } else { router.rng.between(1, 5) } {
+        for target in first_targets {
+            let batch = self.small_batch(router, &target, Some(transaction));
+            self.attempt(router, async |router| self.send(router, &batch).await).await?;
+        }
+        for _ in 0..if is_long { router.rng.between(3, 20) } else { router.rng.between(1, 5) } {
             let target = router.rng.pick(&targets);
             if self.version < 12 {
                 self.attempt(router, async |router| self.add_partition(router, target).await).await?;

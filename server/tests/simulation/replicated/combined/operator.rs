@@ -231,6 +231,11 @@ async fn change_config(workload: &Workload, router: &mut Router, topic: &str) ->
     let value = *router.rng.pick(values);
     tracing::info!(topic, name, value, "operator changes a config");
     workload.history.borrow_mut().rules(topic).allow(name, value);
+    if name == "cleanup.policy" && workload.generation > 0 {
+        // A topic that was only compacted had no retention for the restore to preserve.
+        let default_ms = workload.layout.static_retention_ms(workload.generation);
+        workload.history.borrow_mut().rules(topic).allow("retention.ms", &default_ms.to_string());
+    }
     let broker = router.random_broker();
     set_config(router, broker, (TOPIC_RESOURCE, topic.to_owned()), name, value).await
 }

@@ -52,7 +52,8 @@ fn lost_outcome(
 
 /// Returns the markers that `log` has lost, as batches. `crossing` must be from the manifest of the log's remote tier.
 pub(super) fn lost_markers(log: &Log, crossing: &[CrossingTransaction], now_ms: i64) -> Vec<Vec<u8>> {
-    let has = |batch: BatchId| log.has_batch_of(batch.offset, batch.epoch);
+    // The log continues the remote tier (TS16), but may have dropped the leader epochs of its evicted records.
+    let has = |batch: BatchId| batch.offset < log.remote().end || log.has_batch_of(batch.offset, batch.epoch);
     let build = |(producer, last_offset): (ActiveProducer, i64)| {
         let outcome = lost_outcome(crossing, &producer, last_offset, has)?;
         let marker = EndTransactionMarker {
@@ -80,6 +81,12 @@ impl Leadership {
     fn batch_id(&self, offset: i64) -> Result<BatchId, RoundError> {
         let epoch = self.log.borrow().leader_epochs().epoch_of(offset).ok_or(RoundError::Obsolete)?;
         Ok(BatchId { offset, epoch })
+    }
+
+    /// Identifies the last record of a transaction. Below the remote end `end`, the offset suffices, and the log may
+    /// have dropped the leader epoch together with the record.
+    fn last_record_id(&self, offset: i64, end: i64) -> Result<BatchId, RoundError> {
+        self.batch_id(offset).or_else(|error| if offset < end { Ok(BatchId { offset, epoch: -1 }) } else { Err(error) })
     }
 
     /// Returns the transactions that are open in `state`, the log state at the new remote end `end`. They are decided
@@ -126,7 +133,7 @@ impl Leadership {
                 let producer_id = batch.producer_id();
                 let Some((first_offset, last_offset)) = open.get_mut(&producer_id) else { continue };
                 let outcome = match parse_marker(&batch) {
-                    Ok(Some(marker)) if marker.committed => Outcome::Committed(self.batch_id(*last_offset)?),
+                    Ok(Some(marker)) if marker.committed => Outcome::Committed(self.last_record_id(*last_offset, end)?),
                     Ok(Some(_)) if is_revoking_marker(&batch) => Outcome::Revoked,
                     Ok(Some(_)) => Outcome::Aborted,
                     Ok(None) | Err(_) => {
@@ -141,7 +148,7 @@ impl Leadership {
         }
         for (producer_id, (first_offset, last_offset)) in open.into_iter().filter(|(_, it)| it.1 < bounds.decided) {
             let marker = self.batch_id(bounds.holes.min(committed_end).max(end + 1) - 1)?;
-            let outcome = Outcome::Committed(self.batch_id(last_offset)?);
+            let outcome = Outcome::Committed(self.last_record_id(last_offset, end)?);
             found.push(CrossingTransaction { producer_id, first_offset, marker, outcome });
         }
         found.sort_unstable_by_key(|it| it.producer_id);

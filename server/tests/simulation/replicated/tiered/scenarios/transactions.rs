@@ -187,3 +187,18 @@ fn a_revoked_transaction_is_whole_again_if_its_first_leader_returns() {
         assert_eq!(client.count_committed(0), 2 * BATCH_RECORDS);
     });
 }
+
+/// The log has dropped the leader epoch of the transaction's last record, which the manifest lists.
+#[test]
+fn uploads_continue_after_a_commit_whose_records_were_deleted() {
+    with_idle(1, Topic::Atomic, |client, _, _| {
+        client.move_to(&[2], 1);
+        let writer = client.write(client.patient_writer(), 0);
+        client.fill_segment();
+        client.retry(async |clients, router, id| load::delete_before(clients, router, id, 4).await);
+        client.fill_segment();
+        client.configure_atomic("segment.ms", "3600000");
+        client.finish(writer, true);
+        client.wait_for_eviction(5);
+    });
+}

@@ -325,7 +325,11 @@ impl Leadership {
             // Only a later commit deletes a manifest, or lets this log be evicted beyond the remote end.
             Err(error) if error.kind == StoreErrorKind::NotFound => remote.check_owner().await.map(|()| true)?,
             Err(error) => return Err(error.into()),
-            Ok(_) => self.log.borrow().log_start_offset() > pointer.end && pointer.has_records(),
+            Ok(_) => {
+                // Retention may have passed the remote end during the requests above.
+                let log = self.log.borrow();
+                pointer.has_records() && log.log_start_offset() > pointer.end.max(log.remote().start)
+            }
         };
         // Otherwise, a manifest with the next number is that of an abandoned round.
         if newest_manifest > Some(pointer.sequence + u64::from(!is_next_committed)) {

@@ -154,6 +154,9 @@ pub(super) async fn consume(workload: Rc<Workload>, mut router: Router, name: &'
         positions: BTreeMap::new(),
         commits: BTreeMap::new(),
     };
+    if consumer.membership.is_none() {
+        workload.history.borrow_mut().rewind(name);
+    }
     while let Some(unfinished) = consumer.unfinished() {
         workload.set_status(name, unfinished);
         if consumer.poll().await.is_err() {

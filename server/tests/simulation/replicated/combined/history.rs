@@ -409,6 +409,13 @@ impl History {
         *position = offset.max(*position);
     }
 
+    /// Forgets the positions of a consumer that starts from the beginning again.
+    pub(super) fn rewind(&mut self, consumer: &str) {
+        for partition in self.partitions.values_mut() {
+            partition.positions.remove(consumer);
+        }
+    }
+
     /// Returns the position of `consumer` in each of its partitions that has more records for it.
     pub(super) fn backlog(&self, consumer: &str) -> Vec<(PartitionId, i64)> {
         let behind = |(id, partition): (&PartitionId, &Partition)| {
@@ -437,7 +444,8 @@ impl History {
     pub(super) fn observe_restore(&mut self, image: &MetadataImage, now_ms: i64) {
         for id in self.partitions.keys().copied().collect::<Vec<_>>() {
             let pointer = image.remote.pointer(id.topic_id, id.partition);
-            let end = pointer.end.max(pointer.start);
+            // The new cluster may already have uploaded markers of its own.
+            let end = pointer.restored_end;
             self.observe_start(id, pointer.start, now_ms);
             let uploaded_end = std::mem::take(&mut self.partition(id).uploaded_end);
             if end < uploaded_end && self.exists(id) && !self.rules_of(id).drops_remote_tier {

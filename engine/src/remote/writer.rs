@@ -230,12 +230,25 @@ impl RoundWriter {
         }
     }
 
-    /// Reads every object of the round back and verifies it, if the store needs that (TS27).
-    pub(crate) async fn read_back(&self) -> Result<(), RoundError> {
+    /// Verifies the objects that the round's manifest will name, if the store needs that (TS27).
+    pub(crate) async fn read_back_objects(&self) -> Result<(), RoundError> {
+        let manifest = self.round.manifest(self.id);
+        self.read_back(|name| name != manifest).await
+    }
+
+    /// Verifies the round's manifest, if the store needs that.
+    pub(crate) async fn read_back_manifest(&self) -> Result<(), RoundError> {
+        let manifest = self.round.manifest(self.id);
+        self.read_back(|name| name == manifest).await
+    }
+
+    async fn read_back(&self, is_selected: impl Fn(&str) -> bool) -> Result<(), RoundError> {
         if planted!(CommitsBeforePuts) {
             return Ok(());
         }
-        for (name, checksum) in self.written.iter().filter(|_| self.client.needs_read_back()) {
+        for (name, checksum) in
+            self.written.iter().filter(|(name, _)| self.client.needs_read_back() && is_selected(name))
+        {
             let _memory = self.pool.reserve(checksum.bytes as usize).await;
             // The numbers of other failures and of losses.
             let mut failures = [0, 0];

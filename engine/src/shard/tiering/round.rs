@@ -223,12 +223,18 @@ impl Leadership {
         writer.finish(&remote.catalog, manifest).await
     }
 
-    /// Writes the manifest of `written`, verifies the round's objects, and commits them (TS7).
+    /// Verifies the objects of `written`, writes their manifest, and commits it (TS7).
     pub(super) async fn commit(&self, written: &mut WrittenRound) -> Result<(), RoundError> {
         let id = self.id;
         let remote = &self.remote;
         let WrittenRound { round, writer, next, manifest, dropped } = written;
         let next = *next;
+        // A restore uses a manifest whether or not it was committed, so its objects must be in the right store first. In
+        // this order, a mount that was missing during a PUT fails one of the two checks.
+        if remote.client.needs_read_back() {
+            remote.check_owner().await?;
+            writer.read_back_objects().await?;
+        }
         writer.put_manifest(manifest).await?;
         if planted!(EvictsBeforeCommit) {
             let range = RemoteRange { end: next.end, end_epoch: next.end_epoch, ..self.log.borrow().remote() };
@@ -237,9 +243,8 @@ impl Leadership {
         if planted!(DeletesBeforeCommit) {
             self.delete(dropped.clone()).await?;
         }
-        // In this order, a mount that was missing during a PUT fails one of the two checks.
         remote.check_owner().await?;
-        writer.read_back().await?;
+        writer.read_back_manifest().await?;
         let commit = RemoteChange::Pointer(id, self.epoch, PointerChange::Commit(next));
         if planted!(DeletesAfterCommitTimeout) {
             remote.request(commit.clone());

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use engine::controller::ControllerRequest;
 use engine::controller::remote::{PointerChange, RemoteChange};
-use engine::io::sim::store::StoreMode;
+use engine::io::sim::store::{Refusal, StoreMethod, StoreMode};
 use engine::io::store::StoreErrorKind;
 use engine::node::MaxDisk;
 use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
@@ -400,6 +400,22 @@ fn a_long_history_is_paged() {
             client.cluster.world.run_for(ms(30_000));
             assert_eq!((pages(), client.read(0)), (expected, records(start as u64..600)));
         }
+    });
+}
+
+/// TS7: a restore would use the manifest, although the object may have been written below a missing mount.
+#[test]
+fn no_manifest_names_an_object_that_was_not_read_back() {
+    with_idle(1, Topic::Kept, |client, tiering, _| {
+        let has = |part: &str| {
+            tiering.store.with_objects(client.cluster.world.now(), |all| all.keys().any(|name| name.contains(part)))
+        };
+        tiering.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Get), name: ".index".to_owned() }));
+        client.produce(records(0..5));
+        client.cluster.world.run_for(ms(10_000));
+        assert!(has(".index") && !has("manifest."));
+        tiering.store.set_refusal(None);
+        client.wait_for_eviction(5);
     });
 }
 

@@ -63,6 +63,17 @@ const STUCK_DIRECTORY_BUGS: [Bug; 4] = [
 /// Seeds to try per bug. Most bugs are detected within a few dozen seeds, the rarest by about one in a thousand.
 const MAX_SEEDS: u64 = 2_000;
 
+/// Returns the text by which a failure of the combined workload is known to be the effect of `bug`.
+fn symptom(bug: Option<Bug>) -> &'static str {
+    match bug {
+        Some(Bug::CommitsUnlistedTransaction) => "uncommitted record",
+        Some(Bug::PlanIgnoresDiskOverhead | Bug::RestoreInheritsRetention) => "lost record",
+        Some(Bug::AddedSharePartitionStartsAtEnd | Bug::ShareStartOnlyInMemory) => "never received",
+        Some(Bug::SlowConsumerMissesBlock) => "the slow consumer is stuck",
+        _ => "",
+    }
+}
+
 /// Returns the seeds that detect the bug, and the failure message of the first.
 fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u64>, String) {
     let next = AtomicU64::new(0);
@@ -72,7 +83,9 @@ fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: us
             scope.spawn(|| {
                 plant(bug);
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds) {
-                    if let Err(failures) = check_seed(kind, seed) {
+                    if let Err(failures) = check_seed(kind, seed)
+                        && failures[0].contains(symptom(bug))
+                    {
                         found.lock().expect("the lock is not poisoned").push((seed, failures[0].clone()));
                     }
                     if found.lock().expect("the lock is not poisoned").len() >= max_detections() {

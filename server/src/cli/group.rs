@@ -45,7 +45,7 @@ pub enum GroupCommand {
         /// A time selects by record timestamp
         #[arg(long, value_name = "POSITION", allow_hyphen_values = true, value_parser = parse_target)]
         to: Position,
-        /// A topic, or some of its partitions as in orders:0,1; may be repeated [default: all with an offset]
+        /// A topic, or some of its partitions as in orders:0,1; may be repeated [default: all of the group]
         #[arg(long = "topic", value_name = "TOPIC[:PARTITIONS]", value_parser = parse_selection)]
         topics: Vec<Selection>,
         /// The confirmation flags.

@@ -196,7 +196,7 @@ fn bad_input_gets_a_remedy() {
     }
     let twice = [(); 2].map(|()| cli.command("group seek billing --to 5 --yes").spawn().expect("the process runs"));
     assert!(twice.into_iter().all(|child| child.wait_with_output().expect("the process ends").status.success()));
-    assert_eq!(column(&cli, "billing", "committed"), json!([5, null]));
+    assert_eq!(column(&cli, "billing", "committed"), json!([5, 0]), "the empty partition has a baseline");
 
     let ask = |client: &mut Client, offsets: usize| {
         let request = LagRequest { offsets: vec![(TOPIC.to_owned(), vec![(0, 0); offsets])], ..Default::default() };

@@ -237,6 +237,8 @@ fn produce_is_rejected_while_nothing_can_be_deleted() {
 /// Starts a broker with `config`, appends `records` records to one partition, and kills the broker.
 fn fill_and_kill(world: &Rc<World>, node: NodeId, config: NodeConfig, records: i64) {
     let broker = Broker::start(world.clone(), node, config, 1, &[("segment.ms", "10000")]);
+    // The first scan of the other files takes a moment.
+    world.run_for(Duration::from_secs(3));
     for number in 0..records {
         assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None, "at {number}");
     }

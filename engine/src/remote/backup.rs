@@ -186,7 +186,7 @@ fn restore_directory(cluster_id: &str) -> String {
     format!("{BACKUPS}/{cluster_id}/restore")
 }
 
-/// A fact about a restore, which an object in the new cluster's directory records for good.
+/// A fact about a restore, which an object in the new cluster's directory records permanently.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Milestone<'a> {
     /// The restore of the cluster with this instance id has begun.

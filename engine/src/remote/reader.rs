@@ -63,9 +63,9 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_LOSSES: u32 = 8;
 /// How long a failure describes the store. A later read first waits for the outcome of another load.
 const FAILURE_VALIDITY: Duration = Duration::from_secs(10);
-/// How long the reads of an offset must have failed before the operator is told.
+/// How long the reads of an offset must have failed before the status reports it.
 const MIN_REPORTED_FAILURE_TIME: Duration = Duration::from_secs(5);
-/// How long the operator is told of a failure that no reader has repeated.
+/// How long the status reports a failure that no reader has repeated.
 const FAILURE_REPORT_TIME: Duration = Duration::from_mins(1);
 /// The offset in the key under which the failures of a partition's searches by time are recorded.
 const SEARCH_OFFSET: i64 = -1;

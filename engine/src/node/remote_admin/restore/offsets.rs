@@ -51,7 +51,7 @@ pub struct OffsetsStep {
 pub(super) struct OffsetsOutcome {
     /// The groups whose offsets this step has restored.
     pub restored: BTreeSet<String>,
-    /// The groups that the coordinator has refused for good, each with the reason.
+    /// The groups that the coordinator has permanently refused, each with the reason.
     pub refused: Vec<(String, String)>,
     /// The broker for the next step, and a group that waits for it. `None` if no offsets are left.
     pub next: Option<(i32, String)>,

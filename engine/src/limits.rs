@@ -6,6 +6,14 @@ use std::time::Duration;
 /// that part still fits a Produce request with one batch of the default maximum size.
 pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
+/// The bytes of a node's memory that no single use can have: the program, its threads, and a minimum of caches and
+/// ordinary requests.
+pub(crate) const PROCESS_OVERHEAD_BYTES: usize = 48 << 20;
+
+/// A use of memory up to this many bytes is never oversized; see [`crate::memory::Allowance`]. A request with one batch
+/// of the default maximum size is below it.
+pub(crate) const MIN_OVERSIZED_BYTES: usize = 2 << 20;
+
 /// The measured memory use of one idle partition, in bytes, including its entries in the in-memory cluster metadata. A
 /// broker's partition limit is the memory available for partitions divided by this value.
 pub(crate) const PARTITION_BYTES: usize = 2_750;

@@ -14,16 +14,24 @@
 //! - A reservation may grow freely while it is the only one in its class.
 //! - To prevent deadlock, one reservation per class at a time may exceed the limit. This is called the *overdraft*; see
 //!   [`Reservation::grow_or_overdraw`].
+//!
+//! Both exceptions apply on every core at once. A use above [`MemoryBudget::oversized_bytes`] therefore also needs a
+//! permit from the node's [`Allowance`].
 
+mod allowance;
 mod queue;
 mod spare;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use crate::limits::{MIN_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_MEMORY_DIVISOR};
+use crate::limits::{
+    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
+};
+pub(crate) use allowance::Ticket;
+pub use allowance::{Allowance, Claim, Permit};
 use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
 pub(crate) use spare::{Loan, SpareMemory};
 
@@ -222,7 +230,14 @@ pub(crate) fn memory_for_partitions(partitions: usize) -> u64 {
 
 /// One core's memory limits and usage for each category of use (`Class`). Clones share the same budget.
 #[derive(Clone)]
-pub struct MemoryBudget(Rc<[ClassBudget; Class::ALL.len()]>);
+pub struct MemoryBudget(Rc<CoreBudget>);
+
+struct CoreBudget {
+    classes: [ClassBudget; Class::ALL.len()],
+    allowance: RefCell<Allowance>,
+    /// The number of cores that share `allowance`.
+    cores: Cell<usize>,
+}
 
 #[derive(Default)]
 struct ClassBudget {
@@ -261,11 +276,40 @@ impl MemoryBudget {
             };
             (memory / TOTAL_SHARES * class_shares(class)) as usize
         });
-        MemoryBudget::with_limits(limits)
+        let budget = MemoryBudget::with_limits(limits);
+        budget.join(Allowance::new(memory_bytes.max(MIN_MEMORY_PER_CORE)), 1);
+        budget
     }
 
     fn with_limits(limits: [usize; Class::ALL.len()]) -> MemoryBudget {
-        MemoryBudget(Rc::new(limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() })))
+        let classes = limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() });
+        MemoryBudget(Rc::new(CoreBudget { classes, allowance: RefCell::new(Allowance::new(0)), cores: Cell::new(1) }))
+    }
+
+    /// Makes this core one of `cores` that share `allowance`. Until then, the core has an allowance of its own.
+    pub(crate) fn join(&self, allowance: Allowance, cores: usize) {
+        self.0.allowance.replace(allowance);
+        self.0.cores.set(cores);
+    }
+
+    /// Returns the node's allowance for oversized uses of memory.
+    pub fn allowance(&self) -> Allowance {
+        self.0.allowance.borrow().clone()
+    }
+
+    /// Returns the size in bytes above which one use of memory is *oversized*, and needs a permit from
+    /// [`MemoryBudget::allowance`]: a 32nd of the core's memory, and at least 2 MiB.
+    pub fn oversized_bytes(&self) -> usize {
+        (2 * self.share_bytes()).max(MIN_OVERSIZED_BYTES)
+    }
+
+    /// Returns the bytes that oversized uses and the other classes leave for this core's log tails and pooled buffers,
+    /// or `None` if the node has no oversized use.
+    pub(crate) fn left_for_caches(&self) -> Option<usize> {
+        let oversized = Some(self.0.allowance.borrow().used()).filter(|used| *used > 0)?;
+        let of_node = (oversized + PROCESS_OVERHEAD_BYTES) / self.0.cores.get();
+        let of_core = self.total() - self.used(Class::TailCache) - self.used(Class::Undrained);
+        Some((self.share_bytes() * TOTAL_SHARES as usize).saturating_sub(of_node + of_core))
     }
 
     /// Returns the current limit in bytes for the memory category `class`. The limit can vary, because some categories
@@ -368,7 +412,7 @@ impl MemoryBudget {
     }
 
     fn of(&self, class: Class) -> &ClassBudget {
-        &self.0[class.index()]
+        &self.0.classes[class.index()]
     }
 }
 

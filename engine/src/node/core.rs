@@ -147,6 +147,7 @@ pub struct ShardRecovery {
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
+    pub(super) allowance: crate::memory::Allowance,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }

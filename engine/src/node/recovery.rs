@@ -145,6 +145,7 @@ impl Core {
     async fn adopt_into(&self, start: ShardRecovery, dir: PathBuf) -> io::Result<()> {
         let (io, config) = (&self.0.io, &self.0.config);
         assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
+        self.0.memory_budget.join(start.allowance, config.shards);
         let hung_disks = HungDisks::new(io, &config.data_dirs, config.journal_base(io.core()), start.disk_reports);
         let known = start.journal;
         let max_file_bytes = config.max_journal_file_bytes();

@@ -28,9 +28,11 @@ use super::meta_properties::{self, Directories};
 use super::strays::{DirScan, PartitionLocations};
 use super::{ChosenClusterId, JournalLocation, StartError, identity};
 use crate::io::{Class, File};
+use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::segment::trash::{self, Trash};
+use crate::memory::Allowance;
 use crate::metadata::{MetadataImage, features};
 
 /// The source of a node's metadata: its own single-node controller, or the controller quorum.
@@ -331,6 +333,7 @@ impl Core {
         };
         let node_events = Arc::new(NodeEvents::default());
         let rate_limiters = Arc::new(NodeRateLimiters::default());
+        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * self.shards() as u64));
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let start = |shard| ShardRecovery {
@@ -344,6 +347,7 @@ impl Core {
             sender,
             node_events: node_events.clone(),
             rate_limiters: rate_limiters.clone(),
+            allowance: allowance.clone(),
             disk_reports: disk_reports.clone(),
             trash: trash.clone(),
         };

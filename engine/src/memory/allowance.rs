@@ -1,0 +1,497 @@
+//! The node's *allowance*: the memory for uses that are too large for one core's budget.
+//!
+//! A use is *oversized* if it exceeds [`super::MemoryBudget::oversized_bytes`]. Oversized uses of all cores take turns,
+//! in arrival order. They run together while they fit into a quarter of the node's memory, and a larger one runs alone.
+//! The shards shrink their caches by the granted amount before such a use begins; see [`CacheWatch`].
+//!
+//! ```ignore
+//! let allowance = core.memory_budget().allowance();
+//! if bytes > allowance.max_for(&frame) { /* reject: the work can never fit */ }
+//! let _permit = allowance.acquire_for(&frame, bytes).await;
+//! ```
+//!
+//! Two rules prevent deadlock:
+//!
+//! - A task that holds a permit asks for more only with [`Allowance::acquire_for`], and names a buffer to which that
+//!   permit is attached. Such an *extension* overtakes the queue, and never waits for a holder that itself waits.
+//! - A holder does not wait for a client without a time limit. It gives up if [`Allowance::has_waiters`] stays true.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+
+use crate::limits::PROCESS_OVERHEAD_BYTES;
+
+/// Oversized uses run together while they fit into the node's memory divided by this number.
+const CONCURRENT_DIVISOR: usize = 4;
+
+/// A handle to a node's allowance. Clones refer to the same allowance, and can be used on any core.
+#[derive(Clone)]
+pub struct Allowance(Arc<Shared>);
+
+struct Shared {
+    node_bytes: usize,
+    /// A copy of [`State::used`], which the data path reads without the lock.
+    used: AtomicUsize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    used: usize,
+    /// The last number given to a claim or a cache.
+    last_id: u64,
+    /// The number of grants so far.
+    grants: u64,
+    holders: BTreeMap<u64, Holder>,
+    waiters: BTreeMap<QueuePosition, Waiter>,
+    caches: BTreeMap<u64, Cache>,
+    /// The tasks to wake once the lock is released.
+    woken: Vec<Waker>,
+}
+
+/// The order of waiting claims. Smaller values are served first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    is_ordinary: bool,
+    ticket: Ticket,
+    id: u64,
+}
+
+/// A claim's time of arrival, with which a later claim can take the same place in the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket(u64);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Ordinary,
+    /// More memory for the holder with this id.
+    Extension(u64),
+    Urgent,
+}
+
+struct Waiter {
+    kind: Kind,
+    bytes: usize,
+    waker: Option<Waker>,
+}
+
+struct Holder {
+    bytes: usize,
+    /// The addresses of the buffer to which the permit is attached; empty if there is none.
+    buffer: Range<usize>,
+    /// The grant that every cache must confirm before the holder may begin; 0 if it need not wait.
+    awaited_grant: u64,
+    waker: Option<Waker>,
+}
+
+#[derive(Default)]
+struct Cache {
+    confirmed_grant: u64,
+    waker: Option<Waker>,
+}
+
+impl State {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Returns the id and the size of the permit that is attached to the buffer around `data`.
+    fn holder_of(&self, data: &[u8]) -> Option<(u64, usize)> {
+        let address = data.as_ptr().addr();
+        let (id, holder) = self.holders.iter().find(|(_, holder)| holder.buffer.contains(&address))?;
+        Some((*id, holder.bytes))
+    }
+
+    fn hold(&mut self, id: u64, bytes: usize, waker: Option<Waker>, must_await_caches: bool) {
+        self.used += bytes;
+        self.grants += 1;
+        let awaited_grant = if must_await_caches { self.grants } else { 0 };
+        self.holders.insert(id, Holder { bytes, buffer: 0..0, awaited_grant, waker });
+        self.woken.extend(self.caches.values_mut().filter_map(|cache| cache.waker.take()));
+    }
+
+    fn release(&mut self, id: u64) {
+        self.used -= self.holders.remove(&id).map_or(0, |holder| holder.bytes);
+    }
+
+    fn confirmed_grant(&self) -> u64 {
+        self.caches.values().map(|cache| cache.confirmed_grant).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns true if every holder waits for an extension, so that none will release memory.
+    fn are_all_holders_waiting(&self) -> bool {
+        let parent = |waiter: &Waiter| if let Kind::Extension(id) = waiter.kind { Some(id) } else { None };
+        let overtaking = self.waiters.values().take_while(|waiter| waiter.kind != Kind::Ordinary);
+        let parents: BTreeSet<u64> = overtaking.filter_map(parent).collect();
+        self.holders.keys().all(|id| parents.contains(id))
+    }
+
+    /// Returns the first waiter that can be granted. An ordinary claim overtakes no other claim.
+    fn next_to_grant(&self, concurrent_bytes: usize, max_bytes: usize) -> Option<QueuePosition> {
+        let is_stuck = self.are_all_holders_waiting();
+        for (index, (position, waiter)) in self.waiters.iter().enumerate() {
+            let total = self.used.saturating_add(waiter.bytes);
+            if waiter.kind == Kind::Ordinary {
+                return (index == 0 && (total <= concurrent_bytes || self.holders.is_empty())).then_some(*position);
+            }
+            if total <= max_bytes || is_stuck {
+                return Some(*position);
+            }
+        }
+        None
+    }
+}
+
+impl Allowance {
+    /// Creates the allowance of a node with `node_bytes` of memory.
+    pub(crate) fn new(node_bytes: u64) -> Allowance {
+        let node_bytes = node_bytes as usize;
+        Allowance(Arc::new(Shared { node_bytes, used: AtomicUsize::new(0), state: Mutex::default() }))
+    }
+
+    /// Returns the most bytes that one use can have. Reject work that needs more.
+    pub fn max_bytes(&self) -> usize {
+        self.0.node_bytes.saturating_sub(PROCESS_OVERHEAD_BYTES).max(self.0.node_bytes / 8 * 5)
+    }
+
+    /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any.
+    pub fn max_for(&self, data: &[u8]) -> usize {
+        self.max_bytes().saturating_sub(self.inspect(|state| state.holder_of(data)).map_or(0, |(_, bytes)| bytes))
+    }
+
+    /// Returns the bytes that are granted now.
+    pub fn used(&self) -> usize {
+        self.0.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a claim is waiting for the current holders.
+    pub fn has_waiters(&self) -> bool {
+        self.used() > 0 && self.inspect(|state| !state.waiters.is_empty())
+    }
+
+    /// Returns true if `data` lies in a buffer to which a permit is attached.
+    pub fn covers(&self, data: &[u8]) -> bool {
+        self.used() > 0 && self.inspect(|state| state.holder_of(data).is_some())
+    }
+
+    /// Joins the queue for `bytes`. The caller must hold no permit. More than [`Allowance::max_bytes`] is granted too,
+    /// and then exceeds the node's memory.
+    pub fn acquire(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Ordinary)
+    }
+
+    /// Like [`Allowance::acquire`], for work on `data`. The caller may hold a permit that is attached to `data`.
+    pub fn acquire_for(&self, data: &[u8], bytes: usize) -> Claim {
+        self.claim(bytes, None, |state| state.holder_of(data).map_or(Kind::Ordinary, |(id, _)| Kind::Extension(id)))
+    }
+
+    /// Like [`Allowance::acquire`], but takes the place of an earlier claim that was given up.
+    pub(crate) fn acquire_again(&self, ticket: Option<Ticket>, bytes: usize) -> Claim {
+        self.claim(bytes, ticket, |_| Kind::Ordinary)
+    }
+
+    /// Claims `bytes` ahead of the queue, for work that a holder may be waiting for, such as replication. The claim is
+    /// granted as soon as it fits into [`Allowance::max_bytes`]. If `timeout` completes first, it is granted regardless,
+    /// because the holders of two nodes can wait for each other.
+    pub(crate) async fn acquire_urgently(&self, bytes: usize, timeout: impl Future<Output = ()>) -> Permit {
+        let forced = async {
+            timeout.await;
+            self.force(bytes)
+        };
+        futures_lite::future::or(self.claim(bytes, None, |_| Kind::Urgent), forced).await
+    }
+
+    /// Counts `bytes` without waiting. Use this for memory for which the caller already holds another permit.
+    pub(crate) fn force(&self, bytes: usize) -> Permit {
+        let id = self.update(|state| {
+            let id = state.next_id();
+            state.hold(id, bytes, None, false);
+            id
+        });
+        Permit { allowance: self.clone(), id }
+    }
+
+    /// Registers a cache that gives up memory to the holders.
+    pub(crate) fn watch(&self) -> CacheWatch {
+        let id = self.update(|state| {
+            let id = state.next_id();
+            state.caches.insert(id, Cache::default());
+            id
+        });
+        CacheWatch { allowance: self.clone(), id }
+    }
+
+    fn claim(&self, bytes: usize, ticket: Option<Ticket>, kind: impl FnOnce(&State) -> Kind) -> Claim {
+        let position = self.update(|state| {
+            let kind = kind(state);
+            let id = state.next_id();
+            let ticket = ticket.unwrap_or(Ticket(id));
+            let position = QueuePosition { is_ordinary: kind == Kind::Ordinary, ticket, id };
+            state.waiters.insert(position, Waiter { kind, bytes, waker: None });
+            position
+        });
+        Claim { allowance: self.clone(), position, is_complete: false }
+    }
+
+    /// Calls `action`, which must change nothing that a waiter depends on.
+    fn inspect<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
+        action(&mut self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Calls `change`, grants the claims that fit afterwards, and wakes the tasks that can proceed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let (result, woken) = self.inspect(|state| {
+            let result = change(state);
+            while let Some(position) = state.next_to_grant(concurrent_bytes, self.max_bytes()) {
+                let waiter = state.waiters.remove(&position).expect("the waiter was just found");
+                state.hold(position.id, waiter.bytes, waiter.waker, state.used + waiter.bytes > concurrent_bytes);
+            }
+            let confirmed = state.confirmed_grant();
+            let ready = state.holders.values_mut().filter(|holder| holder.awaited_grant <= confirmed);
+            state.woken.extend(ready.filter_map(|holder| holder.waker.take()));
+            self.0.used.store(state.used, Ordering::Relaxed);
+            (result, std::mem::take(&mut state.woken))
+        });
+        woken.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+/// A place in the allowance's queue, and a future that yields the [`Permit`]. Dropping it gives up the place.
+#[must_use = "a claim holds up later claims until it is awaited or dropped"]
+pub struct Claim {
+    allowance: Allowance,
+    position: QueuePosition,
+    is_complete: bool,
+}
+
+impl Claim {
+    pub(crate) fn ticket(&self) -> Ticket {
+        self.position.ticket
+    }
+
+    /// Returns true if the claim waits only for the caches to shrink, which takes a limited time.
+    pub(crate) fn is_granted(&self) -> bool {
+        self.allowance.inspect(|state| state.holders.contains_key(&self.position.id))
+    }
+}
+
+impl Future for Claim {
+    type Output = Permit;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit> {
+        assert!(!self.is_complete, "a claim must not be polled after it has yielded its permit");
+        let position = self.position;
+        let is_ready = self.allowance.inspect(|state| {
+            let confirmed = state.confirmed_grant();
+            let waker = match state.holders.get_mut(&position.id) {
+                Some(holder) if holder.awaited_grant <= confirmed => return true,
+                Some(holder) => &mut holder.waker,
+                None => &mut state.waiters.get_mut(&position).expect("a claim waits until it is granted").waker,
+            };
+            *waker = Some(cx.waker().clone());
+            false
+        });
+        self.is_complete = is_ready;
+        if is_ready {
+            Poll::Ready(Permit { allowance: self.allowance.clone(), id: position.id })
+        } else {
+            Poll::Pending
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.allowance.update(|state| {
+                state.waiters.remove(&self.position);
+                state.release(self.position.id);
+            });
+        }
+    }
+}
+
+/// Bytes of the allowance. They are released on drop, on any core.
+pub struct Permit {
+    allowance: Allowance,
+    id: u64,
+}
+
+/// A buffer that is freed before its permit is released.
+struct CoveredBytes {
+    bytes: Bytes,
+    _permit: Permit,
+}
+
+impl AsRef<[u8]> for CoveredBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Permit {
+    /// Returns `bytes` in a form that holds this permit until its last clone or slice is dropped.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        let start = bytes.as_ptr().addr();
+        self.cover(start..start + bytes.len());
+        Bytes::from_owner(CoveredBytes { bytes, _permit: self })
+    }
+
+    /// Attaches this permit to the buffer at the addresses `buffer`, whose owner must also own the permit.
+    pub(crate) fn cover(&self, buffer: Range<usize>) {
+        self.allowance.inspect(|state| self.holder(state).buffer = buffer);
+    }
+
+    /// Releases all but `bytes`. Does nothing if the permit is smaller.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        self.allowance.update(|state| {
+            let holder = self.holder(state);
+            let freed = holder.bytes.saturating_sub(bytes);
+            holder.bytes -= freed;
+            state.used -= freed;
+        });
+    }
+
+    fn holder<'a>(&self, state: &'a mut State) -> &'a mut Holder {
+        state.holders.get_mut(&self.id).expect("a permit is listed until it is dropped")
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.allowance.update(|state| state.release(self.id));
+    }
+}
+
+/// A shard's promise to shrink its caches after each grant. A grant that raises the total above a quarter of the node's
+/// memory takes effect only when every shard has confirmed it.
+pub(crate) struct CacheWatch {
+    allowance: Allowance,
+    id: u64,
+}
+
+impl CacheWatch {
+    /// Returns the number of the latest grant.
+    pub(crate) fn latest_grant(&self) -> u64 {
+        self.allowance.inspect(|state| state.grants)
+    }
+
+    /// Waits for a grant after the one with the number `seen`.
+    pub(crate) async fn grant_after(&self, seen: u64) {
+        poll_fn(|cx| {
+            self.allowance.inspect(|state| {
+                if state.grants > seen {
+                    return Poll::Ready(());
+                }
+                self.cache(state).waker = Some(cx.waker().clone());
+                Poll::Pending
+            })
+        })
+        .await;
+    }
+
+    /// Reports that the caches have shrunk for all grants up to the number `grant`.
+    pub(crate) fn confirm(&self, grant: u64) {
+        self.allowance.update(|state| self.cache(state).confirmed_grant = grant);
+    }
+
+    fn cache<'a>(&self, state: &'a mut State) -> &'a mut Cache {
+        state.caches.get_mut(&self.id).expect("a cache is listed until its watch is dropped")
+    }
+}
+
+impl Drop for CacheWatch {
+    fn drop(&mut self) {
+        self.allowance.update(|state| drop(state.caches.remove(&self.id)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::{block_on, pending, poll_once};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn allowance() -> Allowance {
+        Allowance::new(256 << 20)
+    }
+
+    fn poll(claim: &mut Claim) -> Option<Permit> {
+        block_on(poll_once(claim))
+    }
+
+    fn frame(allowance: &Allowance, bytes: usize) -> Bytes {
+        poll(&mut allowance.acquire(bytes)).expect("the frame fits").attach(vec![0; 8].into())
+    }
+
+    #[test]
+    fn claims_are_granted_in_order_and_a_large_one_runs_alone() {
+        let allowance = allowance();
+        let first = [frame(&allowance, 30 * MIB), frame(&allowance, 30 * MIB)];
+        let [mut large, mut small] = [200 * MIB, MIB].map(|bytes| allowance.acquire(bytes));
+        assert!(poll(&mut large).is_none() && poll(&mut small).is_none() && allowance.has_waiters());
+        let slice = first[0].slice(1..2);
+        drop(first);
+        assert!(poll(&mut large).is_none(), "a slice keeps the permit of its buffer");
+        drop(slice);
+        let large = poll(&mut large).expect("no other holder is left");
+        assert!(poll(&mut small).is_none());
+        drop(large);
+        assert!(poll(&mut small).is_some());
+        assert_eq!(allowance.used(), 0);
+    }
+
+    #[test]
+    fn extensions_overtake_the_queue_and_do_not_deadlock() {
+        let allowance = allowance();
+        let frames = [frame(&allowance, 30 * MIB), frame(&allowance, 30 * MIB)];
+        let mut later = allowance.acquire(100 * MIB);
+        let mut first = allowance.acquire_for(&frames[0][1..], allowance.max_for(&frames[0]));
+        assert!(poll(&mut first).is_none(), "the other holder may still finish");
+        let mut second = allowance.acquire_for(&frames[1], allowance.max_for(&frames[1]));
+        let first = poll(&mut first).expect("both holders wait");
+        assert!(poll(&mut second).is_none());
+        drop(first);
+        let [finished, _waiting] = frames;
+        drop(finished);
+        assert!(poll(&mut second).is_some() && poll(&mut later).is_none());
+    }
+
+    #[test]
+    fn a_repeated_claim_keeps_its_place_and_an_urgent_one_overtakes() {
+        let allowance = allowance();
+        let held = frame(&allowance, 100 * MIB);
+        let ticket = allowance.acquire(100 * MIB).ticket();
+        let mut later = allowance.acquire(100 * MIB);
+        let mut again = allowance.acquire_again(Some(ticket), 100 * MIB);
+        assert!(block_on(poll_once(allowance.acquire_urgently(100 * MIB, pending()))).is_some());
+        assert!(block_on(poll_once(allowance.acquire_urgently(200 * MIB, pending()))).is_none());
+        assert!(block_on(poll_once(allowance.acquire_urgently(200 * MIB, async {}))).is_some());
+        drop(held);
+        assert!(poll(&mut later).is_none() && poll(&mut again).is_some());
+    }
+
+    #[test]
+    fn a_large_grant_waits_for_every_cache() {
+        let allowance = allowance();
+        let [confirming, stopping] = [allowance.watch(), allowance.watch()];
+        assert!(poll(&mut allowance.acquire(MIB)).is_some());
+        let mut large = allowance.acquire(100 * MIB);
+        confirming.confirm(confirming.latest_grant());
+        assert!(large.is_granted() && poll(&mut large).is_none());
+        drop(stopping);
+        assert!(poll(&mut large).is_some());
+    }
+}

@@ -283,11 +283,13 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
     let ignore_missing =
         |error: std::io::Error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) };
     root.metadata().map_err(|error| std::io::Error::other(format!("cannot open {}: {error}", root.display())))?;
+    check_no_link(root, request)?;
     let mut names = Vec::new();
     match request {
         StoreRequest::List { directory, after } => {
             // A directory's name ends in `/`, which gives it the position of its files in the order.
             let mut pending = BTreeSet::from([format!("{directory}/")]);
+            let mut max_pending = 2 * MAX_LISTED_NAMES;
             while let Some(name) = pending.pop_first().filter(|_| names.len() < MAX_LISTED_NAMES) {
                 if !name.ends_with('/') {
                     names.push(name);
@@ -302,6 +304,12 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
                     if child > *after || child.ends_with('/') && after.starts_with(&child) {
                         pending.insert(child);
                     }
+                    // A directory may have millions of files, of which only the first can be in the response.
+                    if pending.len() > max_pending {
+                        let beyond = pending.iter().filter(|it| !it.ends_with('/')).nth(MAX_LISTED_NAMES).cloned();
+                        pending.retain(|it| beyond.as_ref().is_none_or(|first| it < first));
+                        max_pending = 2 * pending.len();
+                    }
                 }
             }
         }
@@ -314,6 +322,23 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
         StoreRequest::Put { .. } | StoreRequest::Get { .. } => return Ok(None),
     }
     Ok(Some(names))
+}
+
+/// Fails if the directory of `request` is reached through a symbolic link below `root`. Such a link could make the
+/// broker delete its own data.
+#[expect(clippy::disallowed_methods, reason = "runs on the store's own threads")]
+fn check_no_link(root: &Path, request: &StoreRequest) -> std::io::Result<()> {
+    let directory = match request {
+        StoreRequest::List { directory, .. } => Path::new(directory),
+        StoreRequest::Put { name, .. } | StoreRequest::Get { name, .. } | StoreRequest::Delete { name } => {
+            Path::new(name).parent().unwrap_or(Path::new(""))
+        }
+    };
+    let mut below_root = directory.ancestors().filter(|path| !path.as_os_str().is_empty());
+    match below_root.find(|path| root.join(path).is_symlink()) {
+        Some(link) => Err(std::io::Error::other(format!("{} is a symbolic link", link.display()))),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
-use super::{Context, dynamic_configs, remote, topics};
+use super::{Context, remote, topics};
 use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, effective, topic_configs};
+use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
 use crate::metadata::features;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-const SET: i8 = 0;
+pub(crate) const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
@@ -109,7 +109,7 @@ fn records(
 
 /// Rejects a new config value that exceeds the maximum length. Only changed values are checked, so a longer value
 /// stored before the limit existed may stay.
-fn check_length(value: &str) -> Result<(), ApiError> {
+pub(super) fn check_length(value: &str) -> Result<(), ApiError> {
     if value.len() <= MAX_VALUE_BYTES {
         return Ok(());
     }

@@ -5,11 +5,10 @@
 //! and reads no clock.
 
 pub(crate) mod acls;
-mod alter;
+pub(crate) mod alter;
 pub mod balancer;
 pub mod brokers;
 pub mod describe;
-mod dynamic_configs;
 pub mod elections;
 mod entry_space;
 pub mod features;
@@ -37,15 +36,21 @@ pub use request::{
     NewTopic, NewTopicState, ProducerIds, Setting, TopicName,
 };
 
+use crate::coordinator::CoordinatorKind;
 use crate::io::YieldBudget;
 use crate::limits::INTERNAL_PARTITIONS;
+use crate::metadata::acls::Permission;
 use crate::metadata::image::ApplyError;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
+use crate::metadata::{MetadataImage, MetadataRecord, Settings};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::stats::limits::{Limit, LimitTable};
 use crate::version::Version;
 use entry_space::EntrySpace;
 use isr::ElrUpdate;
+
+/// The bytes of each internal topic's configs that do not count towards [`MetadataLimits::setting_bytes`]. They cover
+/// the configs with which a broker creates the topic, because groups and transactions depend on it.
+const FREE_INTERNAL_CONFIG_BYTES: usize = 4 << 10;
 
 /// The inputs for handling one controller request, and the records produced so far.
 pub(crate) struct Context<'a> {
@@ -84,6 +89,19 @@ impl MetadataLimits {
     /// credentials.
     fn config_bytes(self) -> usize {
         self.setting_bytes - self.setting_bytes / 4
+    }
+
+    /// Returns the part of `setting_bytes` that `request` may fill. The last eighth is reserved for Deny ACLs, so that
+    /// an operator can block a client that has filled the rest.
+    fn setting_bytes_for(self, request: &ControllerRequest) -> usize {
+        use ControllerRequest as R;
+        match request {
+            R::CreateAcls(acls) if acls.iter().all(|acl| acl.rule.permission == Permission::Deny) => self.setting_bytes,
+            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => {
+                self.setting_bytes - self.setting_bytes / 8
+            }
+            _ => self.config_bytes(),
+        }
     }
 
     /// Publishes how much of these limits `image` uses. The capacities exclude the reserves.
@@ -265,14 +283,25 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
-        let mut after = self.with_records(&context.records);
+        let mut after = match self.try_with_records(&context.records) {
+            Ok(after) => after,
+            Err(error) => {
+                debug_assert!(
+                    false,
+                    "the controller produced records that are inconsistent with its metadata: {error}"
+                );
+                tracing::error!(%error, "rejecting a request that would corrupt the metadata; report this as a bug");
+                let reply = request.rejected(&ApiError::new(ErrorCode::UnknownServerError, error.to_string()));
+                return Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit: None };
+            }
+        };
         // The upgrade accompanies the change that makes it possible, so that read-only requests write nothing.
         if !context.records.is_empty() {
             let upgrade = features::upgrade_min_isr(&after.image);
             after = after.with_records(&upgrade);
             context.records.extend(upgrade);
         }
-        if !self.has_memory_for(request, &after) && !creates_internal_topic(&context.records) {
+        if !self.has_memory_for(request, &after) {
             let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, or \
                  increase --memory.";
             let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
@@ -294,30 +323,25 @@ impl Controller {
 
     /// Returns true if the metadata that results from `request`, given in `after`, fits the memory limit for configs,
     /// ACLs, quotas and credentials. A request that does not increase their memory use always passes.
-    ///
-    /// A quarter of the limit is reserved for ACLs, quotas and credentials. If a client fills the rest with topic
-    /// configs, an operator can still add an ACL to block that client.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
-        use ControllerRequest as R;
-        let max_bytes = match request {
-            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => {
-                self.limits.setting_bytes
-            }
-            _ => self.limits.config_bytes(),
-        };
-        after.image.setting_bytes <= max_bytes.max(self.image.setting_bytes)
+        let max_bytes = self.limits.setting_bytes_for(request);
+        after.image.setting_bytes <= max_bytes
+            || charged_setting_bytes(&after.image) <= max_bytes.max(charged_setting_bytes(&self.image))
     }
 
     /// Returns a copy of the controller with `records` applied to its metadata image. The image keeps its metadata log
     /// offset, because the records have not been appended yet.
     pub(crate) fn with_records(&self, records: &[MetadataRecord]) -> Controller {
+        self.try_with_records(records)
+            .expect("the controller produced records that are inconsistent with its own metadata")
+    }
+
+    fn try_with_records(&self, records: &[MetadataRecord]) -> Result<Controller, ApplyError> {
         let mut after = self.clone();
         if !records.is_empty() {
-            after
-                .apply(records, self.image.offset)
-                .expect("the controller produced records that are inconsistent with its own metadata");
+            after.apply(records, self.image.offset)?;
         }
-        after
+        Ok(after)
     }
 
     /// Returns the records that initialize a new cluster, or none if the cluster already has an id. `chosen_id` is the
@@ -371,10 +395,10 @@ impl Controller {
     }
 }
 
-/// Returns true if the records create an internal topic, such as `__consumer_offsets`. Internal topics are exempt from
-/// the memory limit on cluster metadata, because groups and transactions depend on them.
-fn creates_internal_topic(records: &[MetadataRecord]) -> bool {
-    records.iter().any(|record| matches!(record, MetadataRecord::Topic { name, .. } if is_internal(name)))
+/// Returns the memory of the settings in `image` that counts towards [`MetadataLimits::setting_bytes`].
+fn charged_setting_bytes(image: &MetadataImage) -> usize {
+    let free = CoordinatorKind::ALL.map(|kind| image.config_bytes_of(kind.topic()).min(FREE_INTERNAL_CONFIG_BYTES));
+    image.setting_bytes - free.iter().sum::<usize>()
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use super::partition_change::PartitionChange;
 use super::{Context, NewTopic, topics};
 use crate::link::field::variants;
 use crate::log::PartitionId;
+use crate::metadata::configs::broker_configs::BrokerValues;
 use crate::metadata::configs::effective::TopicConfig;
 use crate::metadata::configs::topic_configs::is_tiered;
 use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
-use crate::metadata::remote::RemotePointer;
+use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
 use crate::metadata::{MetadataImage, MetadataRecord, features, is_internal};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::version::Version;
@@ -73,8 +74,8 @@ pub enum RemoteRestore {
         /// By partition index, the pointer and the leader epoch in which its manifest was written.
         pointers: BTreeMap<i32, (RemotePointer, i32)>,
     },
-    /// Applies encoded metadata records from a backup: ACLs, quotas, configs, purges and the next producer id.
-    Settings(Bytes),
+    /// Applies the encoded metadata records of a backup that no admin API can write: purges and the next producer id.
+    Records(Bytes),
     /// Lets retention delete the records of restored partitions.
     ResumeRetention(Vec<PartitionId>),
 }
@@ -82,7 +83,7 @@ variants!(RemoteRestore {
     1 => Adopt { id, leader, sequence, pointer, min_epoch },
     2 => Elect(id),
     3 => Topic { id, topic, pointers },
-    4 => Settings(records),
+    4 => Records(records),
     5 => ResumeRetention(ids),
 });
 
@@ -129,13 +130,11 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             let configs = topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
             let is_tiered = is_tiered(&existing.map_or_else(|| configs.collect(), |topic| topic.configs.clone()));
             if *id == Uuid::ZERO
-                || is_internal(existing.map_or(&topic.name, |topic| &topic.name))
+                || is_internal(&topic.name)
+                || existing.is_some_and(|existing| existing.name != topic.name)
                 || pointers.keys().any(|index| !is_tiered || !(0..topic.partitions).contains(index))
             {
                 return Err(invalid("The topic's id, name or partitions are not valid."));
-            }
-            if is_tiered {
-                check_store_is_enabled(context)?;
             }
             pointers.values().try_for_each(|(pointer, epoch)| check_pointer(pointer, *epoch))?;
             topics::restore(context, topic, *id)?;
@@ -156,18 +155,21 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             }
         }
         RemoteRestore::ResumeRetention(ids) => context.records.extend(ids.iter().filter_map(|id| resumed(image, *id))),
-        RemoteRestore::Settings(bytes) => {
-            let records = MetadataRecord::decode_all(bytes.clone()).map_err(|error| invalid(&error.to_string()))?;
-            context.records.extend(records.into_iter().filter(|record| match record {
-                MetadataRecord::ProducerIds { next } => *next > image.next_producer_id,
-                MetadataRecord::RemotePurge { topic_id, .. } => !image.topics.contains_key(topic_id),
-                MetadataRecord::TopicConfig { topic_id, .. } => image.topics.contains_key(topic_id),
-                MetadataRecord::BrokerConfig { broker, .. } => broker.is_none(),
-                MetadataRecord::Acl { .. }
-                | MetadataRecord::ClientQuota { .. }
-                | MetadataRecord::ResourceConfig { .. } => true,
+        RemoteRestore::Records(bytes) => {
+            let mut records = MetadataRecord::decode_all(bytes.clone()).map_err(|error| invalid(&error.to_string()))?;
+            // A purge takes less memory than the partition that it stands for. Without it, the objects only remain.
+            let mut free_purges = context.limits.partitions.saturating_sub(image.remote.purges.size());
+            records.retain(|record| match record {
+                MetadataRecord::ProducerIds { next } => {
+                    *next > image.next_producer_id && *next < MAX_SAVED_PRODUCER_ID * 2
+                }
+                MetadataRecord::RemotePurge { topic_id, is_done: false } if free_purges > 0 => {
+                    free_purges -= 1;
+                    !image.topics.contains_key(topic_id)
+                }
                 _ => false,
-            }));
+            });
+            context.records.extend(records);
         }
     }
     Ok(())
@@ -181,7 +183,7 @@ fn resumed(image: &MetadataImage, PartitionId { topic_id, partition }: Partition
 }
 
 /// Rejects values that could later overflow.
-fn check_pointer(pointer: &RemotePointer, epoch: i32) -> Result<(), ApiError> {
+pub(crate) fn check_pointer(pointer: &RemotePointer, epoch: i32) -> Result<(), ApiError> {
     let offsets = [pointer.start, pointer.end, pointer.oldest.end].iter().all(|offset| (0..1 << 62).contains(offset));
     let counts =
         pointer.sequence.max(pointer.bytes).max(pointer.oldest.bytes) < 1 << 62 && pointer.generation < 1 << 31;
@@ -260,6 +262,24 @@ fn check_store_is_enabled(context: &Context<'_>) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::InvalidConfig, reason))
 }
 
+fn check_is_not_compacted(topic: &str, config: &TopicConfig) -> Result<(), ApiError> {
+    if config.compact || is_internal(topic) {
+        let reason = "Remote log storage is unsupported for the compacted topics";
+        return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
+    }
+    Ok(())
+}
+
+/// Validates the tiered storage configs of a restored topic. Omits the rules of [`check_configs`] that a running topic
+/// can come to break when a default changes.
+pub(super) fn check_restored_configs(context: &Context<'_>, topic: &str, configs: &Configs) -> Result<(), ApiError> {
+    if !is_tiered(configs) {
+        return Ok(());
+    }
+    check_store_is_enabled(context)?;
+    check_is_not_compacted(topic, &TopicConfig::resolve(configs, &BrokerValues::default()))
+}
+
 /// Validates the tiered storage configs of `topic` when they change from `before` to `after`, as Kafka's `LogConfig`
 /// does.
 pub(super) fn check_configs(
@@ -287,9 +307,7 @@ pub(super) fn check_configs(
     if features::version(context.image) < Version::V3 {
         return invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`.".into());
     }
-    if config.compact || is_internal(topic) {
-        return invalid("Remote log storage is unsupported for the compacted topics".into());
-    }
+    check_is_not_compacted(topic, &config)?;
     let limits = [
         ("bytes", config.local_retention_bytes, config.retention_bytes),
         ("ms", config.local_retention_ms, config.retention_ms),

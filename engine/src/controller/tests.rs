@@ -162,6 +162,30 @@ fn partition_limit_exempts_internal_topics() {
 }
 
 #[test]
+fn an_internal_topic_cannot_take_the_partitions_of_the_others() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.controller.set_limits(MetadataLimits { partitions: INTERNAL_PARTITIONS + 10, ..MetadataLimits::NONE });
+    let rejected = cluster.create_one(topic("__share_group_state", 200, 1)).expect_err("it takes the whole reserve");
+    assert_eq!(rejected.error, ErrorCode::PolicyViolation);
+    for name in ["__share_group_state", "__transaction_state", "__consumer_offsets"] {
+        assert!(cluster.create_one(topic(name, 50, 1)).is_ok());
+    }
+}
+
+#[test]
+fn a_restore_request_carries_no_settings_and_grows_no_other_topic() {
+    let mut cluster = Cluster::new(&[]);
+    let id = cluster.create_one(topic("t", 1, 1)).expect("the topic is created").id;
+    let before = cluster.controller.image().clone();
+    let config = |name: &str| MetadataRecord::BrokerConfig { broker: None, name: name.into(), value: Some("x".into()) };
+    let records = [config("super.users"), config("log.retention.ms"), MetadataRecord::ProducerIds { next: i64::MAX }];
+    cluster.handle(ControllerRequest::RestoreRemote(remote::RemoteRestore::Records(records::encode_all(&records))));
+    let step = remote::RemoteRestore::Topic { id, topic: topic("other", 2, 1), pointers: BTreeMap::new() };
+    cluster.handle(ControllerRequest::RestoreRemote(step));
+    assert_eq!(*cluster.controller.image(), before);
+}
+
+#[test]
 fn settings_memory_limit_blocks_only_growth() {
     let mut cluster = Cluster::new(&[]);
     for name in ["t", "u"] {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
-use super::{Context, describe, elections, placement, remote};
+use super::{Context, alter, describe, elections, placement, remote};
 use crate::coordinator::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
@@ -16,7 +16,7 @@ use crate::metadata::configs::topic_configs;
 use crate::metadata::image::Topic;
 use crate::metadata::min_isr::default_min_isr;
 use crate::metadata::partitions::PartitionState;
-use crate::metadata::{MetadataRecord, is_internal, random_id};
+use crate::metadata::{MetadataRecord, random_id};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::stats::limits::Limit;
 
@@ -74,7 +74,7 @@ impl PartitionBudget {
         if partitions > self.in_request {
             return Err(too_many_partitions());
         }
-        let reserved = if is_internal(topic) { 0 } else { INTERNAL_PARTITIONS };
+        let reserved = if partitions <= reserved_partitions(context, topic) { 0 } else { INTERNAL_PARTITIONS };
         let in_memory = self.in_memory.saturating_sub(reserved);
         if partitions > in_memory {
             context.reached_limit = Some(Limit::Partitions);
@@ -92,6 +92,18 @@ impl PartitionBudget {
         self.in_memory -= partitions;
         Ok(())
     }
+}
+
+/// Returns how many of the [`INTERNAL_PARTITIONS`] the topic may take. A client that creates an internal topic with
+/// more than the configured count must not take the partitions of the other internal topics.
+fn reserved_partitions(context: &Context<'_>, topic: &str) -> usize {
+    let Some(kind) = CoordinatorKind::ALL.into_iter().find(|kind| kind.topic() == topic) else { return 0 };
+    let config = match kind {
+        CoordinatorKind::Group => "offsets.topic.num.partitions",
+        CoordinatorKind::Transaction => "transaction.state.log.num.partitions",
+        CoordinatorKind::Share => "share.coordinator.state.topic.num.partitions",
+    };
+    context.image.broker_values(context.settings).number(config) as usize
 }
 
 fn too_many_partitions() -> ApiError {
@@ -153,8 +165,9 @@ fn create_one(
     check_name_is_free(context, &topic.name)?;
     let mut settings = settings(&topic.configs)?;
     // A restored topic has worked with its configs, although a default may have changed since they were validated.
-    if id.is_none() {
-        remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?;
+    match id {
+        None => remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?,
+        Some(_) => remote::check_restored_configs(context, &topic.name, &settings)?,
     }
     let replicas = placement::place_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
@@ -213,6 +226,7 @@ fn settings(configs: &[Setting]) -> Result<BTreeMap<String, String>, ApiError> {
     if !nulls.is_empty() {
         return Err(invalid(format!("Null value not supported for topic configs: {}", nulls.join(","))));
     }
+    configs.iter().filter_map(|(_, value)| value.as_deref()).try_for_each(alter::check_length)?;
     let settings = configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect();
     topic_configs::check(&settings).map_err(invalid)?;
     Ok(settings)

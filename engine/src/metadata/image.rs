@@ -16,7 +16,7 @@ use super::acls::Acls;
 use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
-use super::configs::topic_configs;
+use super::configs::{dynamic_configs, topic_configs};
 use super::operations::{NodeMode, Operations};
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
@@ -258,6 +258,11 @@ impl MetadataImage {
         self.change(record)?;
         self.setting_bytes = self.setting_bytes - before + self.bytes_of(record);
         Ok(())
+    }
+
+    /// Returns the part of `setting_bytes` that the configs of the topic `name` use.
+    pub(crate) fn config_bytes_of(&self, name: &str) -> usize {
+        self.names.get(name).map_or(0, |id| self.bytes_of(&MetadataRecord::RemoveTopic { id: *id }))
     }
 
     /// Estimates the memory, in bytes, of the existing entries that `record` would replace or remove. Only configs,
@@ -619,6 +624,11 @@ impl MetadataImage {
     }
 
     fn set_broker_config(&mut self, broker: Option<i32>, name: &str, value: Option<&str>) -> Result<(), ApplyError> {
+        // Dynamic values override a node's own settings, among which are its authorizer and its super users.
+        if !dynamic_configs::is_settable(name, broker) {
+            tracing::warn!(config = name, "ignoring a config in the metadata log that cannot be set dynamically");
+            return Ok(());
+        }
         let setting = |value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
         let value = validated(name, value, |value| broker_configs::check_dynamic(&setting(value)))?;
         match broker {
@@ -723,6 +733,23 @@ fn set(values: &mut BTreeMap<String, String>, name: &str, value: Option<&str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_dynamic_broker_configs_are_taken_from_the_metadata() {
+        let mut image = MetadataImage::default();
+        for (broker, name, value) in [
+            (None, "super.users", "User:eve"),
+            (Some(1), "authorizer.class.name", ""),
+            (None, "socket.request.max.bytes", "1"),
+            (None, "listener.name.ssl.ssl.truststore.certificates", "x"),
+            (None, "log.retention.ms", "5"),
+        ] {
+            let record = MetadataRecord::BrokerConfig { broker, name: name.into(), value: Some(value.into()) };
+            assert_eq!(image.apply(&record), Ok(()));
+        }
+        assert_eq!(Vec::from_iter(image.cluster_configs.keys()), ["log.retention.ms"]);
+        assert!(image.broker_configs.is_empty());
+    }
 
     #[test]
     fn invalid_configs_are_ignored_unless_they_affect_retention() {

@@ -13,6 +13,8 @@ use crate::protocol::Uuid;
 /// The producer ids that a restore skips, so that no new producer is mistaken for one in the restored logs. A broker
 /// discards a block of ids that is this far behind.
 pub const RESTORE_PRODUCER_ID_GAP: i64 = 1 << 32;
+/// A restore ignores a next producer id from this value on, so that the ids cannot run out.
+pub(crate) const MAX_SAVED_PRODUCER_ID: i64 = 1 << 61;
 
 /// The committed state of one partition's remote tier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,23 +13,28 @@ use serde::{Deserialize, Serialize};
 
 use self::backups::UNFINISHED_RESTORE;
 pub use self::backups::run_backups;
+#[cfg(feature = "sim")]
+pub use self::restore::fuzzing;
 pub use self::restore::{RestoreStep, Resumption, procedure};
 use super::Core;
 use crate::controller::remote::{RemoteChange, RemoteRestore};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::store::StoreError;
 use crate::log::PartitionId;
+use crate::metadata::acls::{Operation, ResourceType};
 use crate::metadata::configs::topic_configs::is_tiered;
 use crate::metadata::features;
 use crate::metadata::image::LocalImage;
 use crate::metadata::remote::RemotePointer;
 use crate::protocol::{ApiError, ErrorCode};
-use crate::remote::adoption::{Candidate, Listing};
+use crate::remote::adoption::Candidate;
 use crate::remote::backup::Progress;
 use crate::remote::catalog::Catalog;
 use crate::remote::client::StoreClient;
+use crate::remote::listing::Listing;
 use crate::remote::memory::MemoryPool;
 pub use crate::remote::retention::RetentionPolicy;
+pub use crate::remote::settings::SavedSetting;
 pub use crate::remote::verify::Verified;
 use crate::remote::verify::{self, REQUEST_BYTES};
 use crate::shard::message::{Reply, Request, owner};
@@ -57,6 +62,25 @@ pub enum RemoteRequest {
     PlanResumption(String, i32, u64),
     /// Resumes the retention of a topic's partitions after a restore: `()`.
     ResumeRetention(String, Vec<i32>),
+}
+
+/// The client that has sent a [`RemoteRequest`]. A restore changes only what the client could change with the admin
+/// APIs.
+pub trait Caller {
+    /// Checks that the client may perform `operation` on the resource `name`.
+    ///
+    /// # Errors
+    /// The error of the admin API for that operation.
+    fn authorize(&self, operation: Operation, kind: ResourceType, name: &str) -> Result<(), ApiError>;
+
+    /// Returns true if the client may create any topic.
+    fn may_create_topics(&self) -> bool;
+
+    /// Returns true if the node has an authorizer.
+    fn enforces_acls(&self) -> bool;
+
+    /// Writes `changes` to the audit log. Each is a description and an error code.
+    fn audit(&self, changes: Vec<(String, i16)>);
 }
 
 /// The manifest to adopt.
@@ -146,15 +170,17 @@ pub struct RemoteAdmin {
 impl RemoteAdmin {
     /// Creates the service. It has its own store client, so it does not queue behind the uploads.
     pub fn new(core: &Core) -> RemoteAdmin {
-        let client = StoreClient::new(core.io(), core.config().remote_store.clone(), Default::default(), |_| {});
+        let store = core.config().remote_store.clone();
+        let client =
+            StoreClient::new(core.io(), store, Default::default(), core.memory_budget(), core.shards(), |_| {});
         RemoteAdmin { core: core.clone(), client, pool: MemoryPool::new(core.memory_budget(), 0) }
     }
 
-    /// Performs `request`, and returns its response as JSON.
+    /// Performs `request` for `caller`, and returns its response as JSON.
     ///
     /// # Errors
     /// A message for the operator if the request is invalid, or if the store or the controller fails.
-    pub async fn serve(&self, request: RemoteRequest) -> Result<Vec<u8>, ApiError> {
+    pub async fn serve_for(&self, request: RemoteRequest, caller: &dyn Caller) -> Result<Vec<u8>, ApiError> {
         if matches!(request, RemoteRequest::Status) {
             return json(self.status().await);
         }
@@ -175,7 +201,7 @@ impl RemoteAdmin {
             RemoteRequest::Adopt(topic, partition, choice, sequence) => {
                 json(self.adopt(&topic, partition, &choice, sequence).await)
             }
-            RemoteRequest::Restore(step) => restore::serve(self, step).await,
+            RemoteRequest::Restore(step) => restore::serve(self, step, caller).await,
             RemoteRequest::PlanResumption(topic, partition, bytes) => {
                 json(restore::plan_resumption(self, &topic, partition, bytes).await)
             }
@@ -183,6 +209,31 @@ impl RemoteAdmin {
                 json(restore::resume_retention(self, &topic, &partitions).await)
             }
         }
+    }
+
+    /// Like [`RemoteAdmin::serve_for`], for a test that has every permission.
+    ///
+    /// # Errors
+    /// The same.
+    #[cfg(feature = "sim")]
+    pub async fn serve(&self, request: RemoteRequest) -> Result<Vec<u8>, ApiError> {
+        struct SuperUser;
+        impl Caller for SuperUser {
+            fn authorize(&self, _: Operation, _: ResourceType, _: &str) -> Result<(), ApiError> {
+                Ok(())
+            }
+
+            fn may_create_topics(&self) -> bool {
+                true
+            }
+
+            fn enforces_acls(&self) -> bool {
+                true
+            }
+
+            fn audit(&self, _: Vec<(String, i16)>) {}
+        }
+        self.serve_for(request, &SuperUser).await
     }
 
     fn image(&self) -> LocalImage {
@@ -288,24 +339,23 @@ impl RemoteAdmin {
 
     async fn choose(&self, id: PartitionId, choice: &ManifestChoice) -> Result<(Listing, Option<Candidate>), ApiError> {
         self.check_owner().await?;
-        let (listing, catalog) = (Listing::load(&self.client, id).await?, self.catalog());
-        let candidate = match choice {
+        let listing = Listing::load(&self.client, id, None).await?;
+        let catalog = self.catalog();
+        let (candidate, problems) = match choice {
             ManifestChoice::Empty => return Ok((listing, None)),
-            // The first round has not written a manifest, so nothing has been evicted.
-            ManifestChoice::Newest if listing.max_sequence() <= 1 && listing.manifests().next().is_none() => {
-                return Ok((listing, None));
-            }
+            ManifestChoice::Newest if !listing.has_had_manifest() => return Ok((listing, None)),
             ManifestChoice::Newest => listing.newest(&self.client, &catalog).await?,
-            ManifestChoice::Named(name) if listing.manifests().any(|(_, known)| known == name) => {
-                Some(listing.read(&self.client, &catalog, name).await?)
-            }
-            ManifestChoice::Named(_) => None,
+            ManifestChoice::Named(name) => match listing.manifests.iter().find(|(_, known)| known == name) {
+                Some(listed) => (Some(listing.read(&self.client, &catalog, listed).await?), Vec::new()),
+                None => (None, Vec::new()),
+            },
         };
         if candidate.is_none() {
-            let names: Vec<_> = listing.manifests().map(|(_, name)| name).collect();
+            let names: Vec<_> = listing.manifests.iter().map(|(_, name)| name).collect();
+            let reason = problems.first().map(|problem| format!(" ({problem})")).unwrap_or_default();
             return Err(invalid(format!(
-                "The manifest is missing or unreadable. Name another with --manifest, or delete the remote records \
-                 with --empty. The store has {names:?}."
+                "The manifest is missing or unreadable{reason}. Name another with --manifest, or delete the remote \
+                 records with --empty. The store has {names:?}."
             )));
         }
         Ok((listing, candidate))
@@ -336,7 +386,7 @@ impl RemoteAdmin {
         let (listing, candidate) = self.choose(id, choice).await?;
         let next_sequence = listing.next_sequence(sequence);
         let (pointer, min_epoch) = match candidate {
-            Some(it) => (it.copy(&self.client, id, next_sequence).await?, it.manifest.leader_epoch),
+            Some(it) => (it.copy(&self.client, &self.catalog(), id, next_sequence).await?, it.manifest.leader_epoch),
             None => (RemotePointer { sequence: next_sequence, ..current.switched_off() }, 0),
         };
         self.check_owner().await?;

@@ -17,19 +17,85 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::client::StoreClient;
+use super::client::{MAX_PARSED_BYTES, StoreClient};
 use super::retention::RetentionPolicy;
+use super::settings::{self, SavedSetting, shorten};
+use super::validation::{Checked, parse_json, require};
 use crate::io::YieldBudget;
 use crate::io::store::StoreError;
-use crate::metadata::configs::broker_configs::is_safe_to_display;
+use crate::metadata::configs::MAX_VALUE_BYTES;
 use crate::metadata::configs::topic_configs::is_tiered;
-use crate::metadata::records::encode_all;
-use crate::metadata::remote::RESTORE_PRODUCER_ID_GAP;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
+use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
+use crate::metadata::{MetadataImage, Settings, is_internal};
+use crate::protocol::Uuid;
+use crate::protocol::decoder::MAX_STRING_BYTES;
 
 pub(crate) const BACKUPS: &str = "backup";
 /// The number of backups that are kept in each directory.
 const KEPT: usize = 12;
+/// The number of backups in a directory that a restore tries, beginning with the newest.
+const MAX_TRIED: usize = 4 * KEPT;
+/// The number of invalid items of one backup that are described.
+const MAX_DESCRIBED_ITEMS: usize = 100;
+/// The maximum length of a cluster id, and of the name of a topic or a config.
+const MAX_NAME_BYTES: usize = 255;
+/// The maximum number of configs of a topic. Fewer are defined.
+const MAX_TOPIC_CONFIGS: usize = 256;
+/// The greatest `offsets.retention.minutes`, in milliseconds.
+pub(crate) const MAX_OFFSETS_RETENTION_MS: i64 = i32::MAX as i64 * 60_000;
+
+/// The contents of one kind of backup.
+pub(crate) trait Contents: Serialize + DeserializeOwned + Send + 'static {
+    /// Validates the contents (TS29). An invalid item, such as a topic or a setting, is moved to `rejected`, so that it
+    /// does not prevent the restore of the others.
+    fn validate(&mut self, rejected: &mut Rejected) -> Checked;
+}
+
+/// Describes the invalid items of a backup.
+#[derive(Debug, Default)]
+pub(crate) struct Rejected {
+    described: Vec<String>,
+    count: usize,
+}
+
+impl Rejected {
+    /// Returns true if `result` is `Ok`, and otherwise notes the item that it describes.
+    fn passes<T>(&mut self, result: Result<T, String>) -> bool {
+        let Err(description) = result else { return true };
+        self.count += 1;
+        self.described.extend(Some(description).filter(|_| self.count <= MAX_DESCRIBED_ITEMS));
+        false
+    }
+
+    pub(crate) fn into_descriptions(self) -> impl Iterator<Item = String> {
+        let more = self.count - self.described.len();
+        self.described.into_iter().chain((more > 0).then(|| format!("{more} more items are not valid")))
+    }
+}
+
+/// Parses and validates an unsealed backup, which may take `max_bytes` of memory.
+pub(crate) fn parse<T: Contents>(json: &[u8], max_bytes: usize) -> Checked<(Dated<T>, Rejected)> {
+    let mut backup: Dated<T> = parse_json(json, max_bytes)?;
+    let mut rejected = Rejected::default();
+    backup.contents.validate(&mut rejected)?;
+    Ok((backup, rejected))
+}
+
+/// Checks the sizes in the description of a topic. The controller validates its name and its configs.
+pub(crate) fn validate_description(name: &str, partitions: usize, configs: &BTreeMap<String, String>) -> Checked {
+    require(name.len() <= MAX_NAME_BYTES, "the name of the topic is too long")?;
+    require((1..=i32::MAX as usize).contains(&partitions), "the number of partitions is out of range")?;
+    require(
+        configs.len() <= MAX_TOPIC_CONFIGS
+            && configs.iter().all(|(name, value)| name.len() <= MAX_NAME_BYTES && value.len() <= MAX_VALUE_BYTES),
+        "the configs of the topic are too many or too long",
+    )
+}
+
+/// Checks that `text` is a topic id in the form that the names in the store have.
+fn validate_topic_id(text: &str) -> Checked {
+    require(text.parse().is_ok_and(|id: Uuid| id != Uuid::ZERO && id.to_string() == text), "the topic id is malformed")
+}
 
 /// A point in the history of the metadata, over all clusters that have used a store. It orders backups and manifests
 /// without a clock.
@@ -73,6 +139,13 @@ impl BrokerDefaults {
     }
 }
 
+impl Contents for BrokerDefaults {
+    fn validate(&mut self, _: &mut Rejected) -> Checked {
+        self.retention.validate()?;
+        require((0..=MAX_OFFSETS_RETENTION_MS).contains(&self.offsets_retention_ms), "its retention is out of range")
+    }
+}
+
 /// A topic in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedTopic {
@@ -93,6 +166,12 @@ impl SavedTopic {
     pub fn is_tiered(&self) -> bool {
         is_tiered(&self.configs)
     }
+
+    pub(crate) fn validate(&self) -> Checked {
+        validate_topic_id(&self.id)?;
+        require((1..=i16::MAX as usize).contains(&self.replication_factor), "the replication factor is out of range")?;
+        validate_description(&self.name, self.partitions, &self.configs)
+    }
 }
 
 /// A group's committed offset in a backup.
@@ -109,6 +188,26 @@ pub(crate) struct SavedOffset {
 /// The committed offsets of one coordinator partition, by group id and topic id.
 pub(crate) type SavedOffsets = BTreeMap<String, BTreeMap<String, Vec<SavedOffset>>>;
 
+impl Contents for SavedOffsets {
+    fn validate(&mut self, rejected: &mut Rejected) -> Checked {
+        let validate_topic = |(topic_id, offsets): (&String, &Vec<SavedOffset>)| {
+            validate_topic_id(topic_id)?;
+            let mut partitions = BTreeSet::new();
+            offsets.iter().try_for_each(|saved| {
+                require(saved.partition >= 0 && saved.offset >= 0, "a partition or an offset is negative")?;
+                require(partitions.insert(saved.partition), "a partition is repeated")?;
+                require(saved.metadata.len() <= MAX_STRING_BYTES, "the metadata of an offset is too long")
+            })
+        };
+        self.retain(|group, topics| {
+            let checked = require(group.len() <= MAX_STRING_BYTES, "the group id is too long")
+                .and_then(|()| topics.iter().try_for_each(validate_topic));
+            rejected.passes(checked.map_err(|reason| format!("the offsets of group {}: {reason}", shorten(group))))
+        });
+        Ok(())
+    }
+}
+
 /// The metadata of a cluster, without secrets and without the settings of its nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SavedMetadata {
@@ -120,8 +219,30 @@ pub(crate) struct SavedMetadata {
     /// The ids of the deleted topics that may still have objects.
     pub purges: Vec<String>,
     pub next_producer_id: i64,
-    /// The ACLs, quotas, and cluster-wide and group configs, each as a metadata record in hexadecimal.
-    settings: Vec<String>,
+    /// The ACLs, quotas, and cluster-wide and group configs.
+    pub settings: Vec<SavedSetting>,
+}
+
+impl Contents for SavedMetadata {
+    fn validate(&mut self, rejected: &mut Rejected) -> Checked {
+        require((1..=MAX_NAME_BYTES).contains(&self.cluster_id.len()), "its cluster id is empty or too long")?;
+        let mut ids = BTreeSet::new();
+        self.topics.retain(|topic| {
+            let checked = topic.validate().and_then(|()| require(ids.insert(topic.id.clone()), "its id is repeated"));
+            rejected.passes(checked.map_err(|reason| format!("topic {}: {reason}", shorten(&topic.name))))
+        });
+        self.purges.retain(|id| {
+            let checked = validate_topic_id(id).and_then(|()| require(!ids.contains(id), "the topic also exists"));
+            rejected.passes(checked.map_err(|reason| format!("the deletion of topic {}: {reason}", shorten(id))))
+        });
+        self.settings.retain(|setting| rejected.passes(setting.record()));
+        let next = self.next_producer_id;
+        if !(0..MAX_SAVED_PRODUCER_ID).contains(&next) {
+            rejected.passes::<()>(Err(format!("next_producer_id {next}: it is out of range")));
+            self.next_producer_id = 0;
+        }
+        Ok(())
+    }
 }
 
 impl SavedMetadata {
@@ -145,23 +266,11 @@ impl SavedMetadata {
         saved.purges = image.remote.purges.keys().map(ToString::to_string).collect();
         for record in image.portable_settings() {
             yield_budget.spend(1).await;
-            // Listeners and their files belong to the nodes.
-            let is_of_node = |name: &str| ["listener", "ssl.", "sasl."].iter().any(|prefix| name.starts_with(prefix));
-            if !matches!(&record, MetadataRecord::BrokerConfig { name, .. } if !is_safe_to_display(name) || is_of_node(name))
-            {
-                saved.settings.push(encode_all(&[record]).iter().map(|byte| format!("{byte:02x}")).collect());
+            if settings::check(&record).is_ok() {
+                saved.settings.push(SavedSetting::of(record));
             }
         }
         saved
-    }
-
-    /// Returns the ACLs, quotas and configs, or `None` if this build does not know one of the records.
-    pub(crate) fn settings(&self) -> Option<Vec<MetadataRecord>> {
-        let decode = |text: &String| {
-            let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-            MetadataRecord::decode(&mut (0..text.len()).step_by(2).map(byte).collect::<Option<Bytes>>()?).ok()
-        };
-        self.settings.iter().map(decode).collect()
     }
 }
 
@@ -191,6 +300,8 @@ fn restore_directory(cluster_id: &str) -> String {
 pub(crate) enum Milestone<'a> {
     /// The restore of the cluster with this instance id has begun.
     Source(&'a str),
+    /// The store has the new cluster's marker, and the producer ids and the purges are restored.
+    TakenOver,
     /// The configs and quotas are restored.
     Settings,
     /// The old cluster has replaced the topic with this id by another of the same name.
@@ -203,6 +314,7 @@ impl Milestone<'_> {
     fn name(self) -> String {
         match self {
             Milestone::Source(id) => format!("source.{id}"),
+            Milestone::TakenOver => "taken-over".to_owned(),
             Milestone::Settings => "settings".to_owned(),
             Milestone::Replaced(id) => format!("replaced.{id}"),
             Milestone::Acls => "acls".to_owned(),
@@ -224,11 +336,12 @@ impl Progress {
         Ok(Progress::of(&client.list_all(&restore_directory(cluster_id)).await?, cluster_id))
     }
 
-    /// Finds the cluster's milestones among the `names` of objects.
+    /// Finds the cluster's milestones among the sorted `names` of objects.
     pub(crate) fn of(names: &[String], cluster_id: &str) -> Progress {
         let directory = restore_directory(cluster_id) + "/";
         // An interrupted write to a directory leaves a file whose name has a suffix with `#`.
-        let own = names.iter().filter_map(|name| name.strip_prefix(&directory)).filter(|name| !name.contains('#'));
+        let later = &names[names.partition_point(|name| *name < directory)..];
+        let own = later.iter().map_while(|name| name.strip_prefix(&directory)).filter(|name| !name.contains('#'));
         Progress(own.map(str::to_owned).collect())
     }
 
@@ -282,24 +395,42 @@ pub(crate) async fn prune(client: &StoreClient, directory: &str) -> Result<(), S
     client.delete_all(names, |_| true).await
 }
 
-/// Returns the newest intact backup in `directory` with its time, or `None` if the directory has no backup.
+/// The result of reading a directory of backups.
+pub(crate) struct Found<T> {
+    /// The name and the contents of the newest valid backup.
+    pub newest: Option<(String, Dated<T>)>,
+    /// Names each newer backup that is not valid, and describes the invalid items that `newest` has lost.
+    pub problems: Vec<String>,
+}
+
+impl<T> Found<T> {
+    /// Returns true if the directory has backups, and none of them is valid.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.newest.is_none() && !self.problems.is_empty()
+    }
+
+    pub(crate) fn into_contents(self) -> Option<T> {
+        self.newest.map(|(_, backup)| backup.contents)
+    }
+}
+
+/// Reads the newest valid backup in `directory`.
 ///
 /// # Errors
-/// If the store fails, or if every backup is corrupt.
-pub(crate) async fn read<T: DeserializeOwned>(
-    client: &StoreClient,
-    directory: &str,
-) -> Result<Option<(i64, Dated<T>)>, StoreError> {
-    let mut result = Ok(None);
-    for name in client.list_all(directory).await?.iter().rev() {
-        let Some(time) = time_of(name) else { continue };
-        match client.get_sealed(name).await {
-            Err(error) if error.kind.is_object_lost() => {
-                let reason = format!("{name} is missing or corrupt, or was written by another version of Corelog");
-                result = Err(StoreError::new(error.kind, reason));
+/// If the store fails.
+pub(crate) async fn read<T: Contents>(client: &StoreClient, directory: &str) -> Result<Found<T>, StoreError> {
+    let max_bytes = client.max_parsed_bytes();
+    let mut problems = Vec::new();
+    let names = client.list_all(directory).await?;
+    for name in names.into_iter().rev().filter(|name| time_of(name).is_some()).take(MAX_TRIED) {
+        match client.get_sealed(&name, MAX_PARSED_BYTES, move |json| parse(json, max_bytes)).await {
+            Ok((backup, rejected)) => {
+                problems.extend(rejected.into_descriptions().map(|item| format!("Not restored from {name}: {item}.")));
+                return Ok(Found { newest: Some((name, backup)), problems });
             }
-            read => return read.map(|contents| Some((time, contents))),
+            Err(error) if error.kind.is_object_lost() => problems.push(format!("A backup is skipped: {error}.")),
+            Err(error) => return Err(error),
         }
     }
-    result
+    Ok(Found { newest: None, problems })
 }

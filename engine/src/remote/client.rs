@@ -11,20 +11,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::future::or;
-use serde::de::DeserializeOwned;
 
+use super::index::RemoteChecksumRange;
 use super::manifest::{Checksum, unseal};
 use super::names;
+use super::validation::{Checked, TOO_LARGE, corrupt};
 use crate::io::local::{FifoLock, Notify};
 use crate::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
 use crate::io::{Io, SharedRateLimiter};
+use crate::memory::MemoryBudget;
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that [`StoreClient::delete_all`] may spend on deletions that fail.
 const MAX_FAILED_DELETION_TIME: Duration = Duration::from_secs(1);
-/// The maximum size of an object that is read without knowing its length.
-const MAX_SEALED_BYTES: u64 = 256 << 20;
+/// The maximum size of an object that is parsed, however much memory the node has.
+pub(crate) const MAX_PARSED_BYTES: usize = 256 << 20;
+/// The part of a node's memory that one parsed object or one listing may take, in 64ths.
+const PARSED_SHARES: usize = 8;
+/// The part of a node's memory that one read may take, in 64ths. A single batch can be that large.
+const READ_SHARES: usize = 32;
+/// The size above which an object is parsed on another thread, so that the core stays responsive.
+pub(crate) const LARGE_OBJECT_BYTES: usize = 1 << 20;
+/// How often an object with its own checksum is read before it counts as corrupt. A response can be damaged.
+const SEALED_READ_ATTEMPTS: usize = 3;
 
 /// The limits on one kind of request.
 #[derive(Debug, Clone, Copy)]
@@ -59,16 +69,21 @@ pub(crate) struct StoreClient {
     /// For writes, reads, listings and deletions.
     lanes: [Lane; 4],
     changed: Notify,
+    /// A 64th of the node's memory.
+    share_bytes: usize,
     /// Called with each error other than a missing or corrupt object.
     report: Box<dyn Fn(&StoreError)>,
 }
 
 impl StoreClient {
     /// Creates a client without rate limits. The rate limiters for writes and reads may be shared with other cores.
+    /// The node has `cores` cores, each with a memory like `budget`.
     pub(crate) fn new(
         io: &Io,
         store: Option<Arc<dyn ObjectStore>>,
         [writes, reads]: [Arc<SharedRateLimiter>; 2],
+        budget: &MemoryBudget,
+        cores: usize,
         report: impl Fn(&StoreError) + 'static,
     ) -> Rc<StoreClient> {
         let limits = LaneLimits { concurrency: 4, bytes_per_second: f64::INFINITY };
@@ -79,7 +94,18 @@ impl StoreClient {
             queue: FifoLock::default(),
         };
         let (lanes, report) = ([writes, reads, Arc::default(), Arc::default()].map(lane), Box::new(report));
-        Rc::new(StoreClient { io: io.clone(), store, lanes, changed: Notify::default(), report })
+        let share_bytes = budget.share_bytes() * cores.max(1);
+        Rc::new(StoreClient { io: io.clone(), store, lanes, changed: Notify::default(), share_bytes, report })
+    }
+
+    /// Returns the memory that one parsed object or one listing may take.
+    pub(crate) fn max_parsed_bytes(&self) -> usize {
+        (self.share_bytes * PARSED_SHARES).min(MAX_PARSED_BYTES)
+    }
+
+    /// Returns the maximum size of a read.
+    pub(crate) fn max_read_bytes(&self) -> usize {
+        self.share_bytes * READ_SHARES
     }
 
     pub(crate) fn io(&self) -> &Io {
@@ -112,6 +138,9 @@ impl StoreClient {
     /// Returns the pieces before the first that is damaged, which is an error only for the very first.
     pub(crate) async fn get(&self, name: &str, position: u32, pieces: &[Checksum]) -> Result<Vec<Bytes>, StoreError> {
         let length = pieces.iter().map(|piece| piece.bytes as usize).sum();
+        if length > self.max_read_bytes() {
+            return Err(self.invalid(name, TOO_LARGE));
+        }
         let _in_flight = self.wait_for_turn(&self.lanes[1], length).await;
         let range = u64::from(position)..u64::from(position) + length as u64;
         let mut rest = self.run(StoreRequest::Get { name: name.to_owned(), range }, length).await?.bytes;
@@ -137,23 +166,87 @@ impl StoreClient {
         self.get_one(name, 0, Checksum::of(bytes)).await.map(drop)
     }
 
-    /// Reads a whole object that has its own checksum. A damaged response is requested once more.
-    pub(crate) async fn get_sealed<T: DeserializeOwned>(&self, name: &str) -> Result<T, StoreError> {
-        for _ in 0..2 {
+    /// Reads consecutive checksum ranges of the part `name`. Returns those before the first that is damaged or invalid,
+    /// which is an error only for the very first.
+    pub(crate) async fn get_batches(
+        &self,
+        name: &str,
+        ranges: &[RemoteChecksumRange],
+    ) -> Result<Vec<Bytes>, StoreError> {
+        let pieces: Vec<_> = ranges.iter().map(|range| Checksum { bytes: range.length, crc: range.crc }).collect();
+        let mut intact = self.get(name, ranges[0].position, &pieces).await?;
+        let mut checked = ranges.iter().zip(&intact).map(|(range, bytes)| range.validate_batches(bytes)).enumerate();
+        match checked.find_map(|(index, result)| Some((index, result.err()?))) {
+            Some((0, reason)) => return Err(self.invalid(name, reason)),
+            Some((index, _)) => intact.truncate(index),
+            None => {}
+        }
+        Ok(intact)
+    }
+
+    /// Reads a piece of an object, and passes it to `parse`.
+    pub(crate) async fn get_parsed<T: Send + 'static>(
+        &self,
+        name: &str,
+        position: u32,
+        piece: Checksum,
+        parse: impl FnOnce(&[u8]) -> Checked<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        if piece.bytes as usize > self.max_parsed_bytes() {
+            return Err(self.invalid(name, TOO_LARGE));
+        }
+        self.parse(name, self.get_one(name, position, piece).await?, parse).await
+    }
+
+    /// Reads a whole object of at most `max_bytes` that has its own checksum, and passes its contents to `parse`.
+    pub(crate) async fn get_sealed<T: Send + 'static>(
+        &self,
+        name: &str,
+        max_bytes: usize,
+        parse: impl FnOnce(&[u8]) -> Checked<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let max_bytes = max_bytes.min(self.max_parsed_bytes());
+        for _ in 0..SEALED_READ_ATTEMPTS {
             let _in_flight = self.wait_for_turn(&self.lanes[1], 0).await;
-            let request = StoreRequest::Get { name: name.to_owned(), range: 0..MAX_SEALED_BYTES };
-            if let Some(contents) = unseal(&self.run(request, 0).await?.bytes) {
-                return Ok(contents);
+            let request = StoreRequest::Get { name: name.to_owned(), range: 0..max_bytes as u64 + 1 };
+            let sealed = self.run(request, 0).await?.bytes;
+            if sealed.len() > max_bytes {
+                return Err(self.invalid(name, TOO_LARGE));
+            }
+            if let Some(json) = unseal(&sealed).map(|json| sealed.slice_ref(json)) {
+                return self.parse(name, json, parse).await;
             }
         }
         Err(self.count(StoreError::new(StoreErrorKind::Corrupt, format!("{name} fails its checksum"))))
     }
 
-    /// Returns all names below `directory`, in order.
+    async fn parse<T: Send + 'static>(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        parse: impl FnOnce(&[u8]) -> Checked<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let parsed = if bytes.len() <= LARGE_OBJECT_BYTES {
+            parse(&bytes)
+        } else {
+            let parsed = self.io.spawn_blocking(move || parse(&bytes)).await;
+            parsed.map_err(|error| {
+                StoreError::new(StoreErrorKind::Unavailable, format!("cannot parse {name}: {error}"))
+            })?
+        };
+        parsed.map_err(|reason| self.invalid(name, reason))
+    }
+
+    /// Returns all names below `directory`, in order. Fails if they take more than [`StoreClient::max_parsed_bytes`].
     pub(crate) async fn list_all(&self, directory: &str) -> Result<Vec<String>, StoreError> {
         let mut all = Vec::<String>::new();
+        let mut bytes = 0;
         loop {
             let (names, has_more) = self.list(directory, all.last().map_or("", String::as_str)).await?;
+            bytes += names.iter().map(|name| name.capacity() + 2 * size_of::<String>()).sum::<usize>();
+            if bytes > self.max_parsed_bytes() {
+                return Err(self.invalid(&format!("{directory}/"), "it has too many objects for this node's --memory"));
+            }
             all.extend(names);
             if !has_more {
                 return Ok(all);
@@ -167,6 +260,9 @@ impl StoreClient {
         let names =
             self.run(StoreRequest::List { directory: directory.to_owned(), after: after.to_owned() }, 0).await?.names;
         let has_more = names.len() >= MAX_LISTED_NAMES;
+        if has_more && names.last().is_some_and(|last| last.as_str() <= after) {
+            return Err(self.invalid(&format!("{directory}/"), "its listing does not advance"));
+        }
         Ok((names, has_more))
     }
 
@@ -227,7 +323,9 @@ impl StoreClient {
         let own = format!("{}/{cluster_id}.", names::OWNERS);
         let problem = match (markers.iter().find(|name| !name.starts_with(&own)), marker) {
             (Some(other), _) => format!(
-                "the store belongs to another cluster, as its marker {other} shows; use another prefix, or run `corelog remote restore`"
+                "the store belongs to another cluster, as its marker {} shows; use another prefix, or run \
+                 `corelog remote restore`",
+                other.escape_debug()
             ),
             (None, Some(marker)) if !markers.iter().any(|name| name == marker) => {
                 format!("the store does not have this cluster's marker {marker}; check the bucket or the mount")
@@ -274,6 +372,10 @@ impl StoreClient {
             }
             error
         })
+    }
+
+    fn invalid(&self, name: &str, reason: &str) -> StoreError {
+        self.count(corrupt(name, reason))
     }
 
     fn count(&self, error: StoreError) -> StoreError {

@@ -4,13 +4,16 @@
 //! that neither a commit nor a read handles more than a few hundred.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::backup::Dated;
+use super::backup::{Dated, validate_description};
 use super::names::{self, RoundId};
 use super::retention::RetentionPolicy;
+use super::validation::{Checked, MALFORMED, TOO_LARGE, parse_json, require, unwritable};
+use crate::io::store::StoreError;
+use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::metadata::remote::{ObjectSummary, RemotePointer};
 
@@ -18,6 +21,12 @@ use crate::metadata::remote::{ObjectSummary, RemotePointer};
 pub(crate) const FORMAT_VERSION: u32 = 2;
 /// The number of entries in a page. A manifest lists at most twice as many objects itself.
 pub(crate) const PAGE_ENTRIES: usize = 256;
+/// The maximum size of a manifest, as JSON and in memory. It allows for five million objects.
+pub(crate) const MAX_MANIFEST_BYTES: usize = 8 << 20;
+/// The maximum size of a page, as JSON and in memory.
+const MAX_PAGE_BYTES: usize = PAGE_ENTRIES << 10;
+/// The maximum number of parts of an object. A segment of 2 GiB has about 16,000 on a node with the least memory.
+const MAX_PARTS: u32 = 100_000;
 
 /// The length and CRC-32C of an object, or of a part of one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,11 +50,25 @@ pub(crate) fn seal(contents: &impl Serialize) -> Vec<u8> {
     format!(r#"{{"crc32c":"{:08x}","contents":{json}}}"#, crc32c::crc32c(json.as_bytes())).into_bytes()
 }
 
-/// Decodes the result of [`seal`]. Returns `None` if it is corrupt.
-pub(crate) fn unseal<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// Returns the JSON of the contents in the result of [`seal`], or `None` if it fails its checksum.
+pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
     let (crc, rest) = bytes.strip_prefix(br#"{"crc32c":""#)?.split_at_checked(8)?;
     let json = rest.strip_prefix(br#"","contents":"#)?.strip_suffix(b"}")?;
-    serde_json::from_slice(json).ok().filter(|_| crc == format!("{:08x}", crc32c::crc32c(json)).as_bytes())
+    (crc == format!("{:08x}", crc32c::crc32c(json)).as_bytes()).then_some(json)
+}
+
+/// Checks that `entries` are contiguous and that their size is plausible. Returns the offsets that they cover.
+fn covered_offsets<'a>(mut entries: impl Iterator<Item = &'a Entry>) -> Checked<Option<Range<i64>>> {
+    let Some(first) = entries.next() else { return Ok(None) };
+    let mut end = first.to;
+    let mut bytes = first.bytes;
+    for entry in entries {
+        require(entry.from == end, "its objects have a gap or an overlap")?;
+        end = entry.to;
+        bytes = bytes.saturating_add(entry.bytes);
+    }
+    require(is_plausible_count(bytes), "the size of its objects is out of range")?;
+    Ok(Some(first.from..end))
 }
 
 /// Describes one object, or all objects of a page.
@@ -78,12 +101,54 @@ impl Entry {
             stem,
             from: entries[0].from,
             to: entries[entries.len() - 1].to,
-            bytes: entries.iter().map(|entry| entry.bytes).sum(),
+            bytes: entries.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add),
             max_timestamp: entries.iter().map(|entry| entry.max_timestamp).fold(-1, i64::max),
             received_s: entries.iter().map(|entry| entry.received_s).fold(0, u32::max),
             index,
             ..Entry::default()
         }
+    }
+
+    /// Checks an entry of a manifest or a page that was written for the commit `max_sequence`.
+    pub(crate) fn validate(&self, is_page: bool, max_sequence: u64) -> Checked {
+        require(
+            0 <= self.from && self.from < self.to && is_plausible_count(self.to),
+            "the offsets of an object are out of range",
+        )?;
+        require(
+            RoundId::of_stem(&self.stem, self.from).is_some_and(|round| round.sequence <= max_sequence),
+            "the name of an object does not match its offset or its commit",
+        )?;
+        if is_page {
+            require(self.parts == 0, "a page has parts")?;
+            return require(self.index.bytes as usize <= MAX_PAGE_BYTES, "a page is too large");
+        }
+        // Each part has a batch.
+        let max_parts = self.bytes.min(self.to.abs_diff(self.from)).min(MAX_PARTS.into());
+        require((1..=max_parts).contains(&self.parts.into()), "the number of parts of an object is out of range")
+    }
+
+    /// Returns the entry and the bytes of a page with `objects` that `round` writes, unless a reader would reject them.
+    pub(crate) fn encode_page(
+        id: PartitionId,
+        round: RoundId,
+        objects: &[Entry],
+    ) -> Result<(Entry, Vec<u8>), StoreError> {
+        let bytes = serde_json::to_vec(objects).expect("a page can be serialized");
+        let page = Entry::of_page(round.stem(objects[0].from), objects, Checksum::of(&bytes));
+        page.parse_page(&bytes).map_err(|reason| unwritable(&names::page(id, &page.stem), reason))?;
+        Ok((page, bytes))
+    }
+
+    /// Parses and validates the page that this entry describes. A page lists no other pages.
+    pub(crate) fn parse_page(&self, json: &[u8]) -> Checked<Vec<Entry>> {
+        let objects: Vec<Entry> = parse_json(json, MAX_PAGE_BYTES)?;
+        let round = RoundId::of_stem(&self.stem, self.from).ok_or(MALFORMED)?;
+        require((1..=PAGE_ENTRIES).contains(&objects.len()), "the number of its objects is out of range")?;
+        objects.iter().try_for_each(|object| object.validate(false, round.sequence))?;
+        covered_offsets(objects.iter())?;
+        require(*self == Entry::of_page(self.stem.clone(), &objects, self.index), "it does not match the manifest")?;
+        Ok(objects)
     }
 
     pub(crate) fn summary(&self) -> ObjectSummary {
@@ -97,8 +162,20 @@ impl Entry {
 
     /// Returns the names that the entry stands for in the store. For a page, that is only the page itself.
     pub(crate) fn names(&self, id: PartitionId) -> impl Iterator<Item = String> {
-        let own = if self.parts == 0 { names::page(id, &self.stem) } else { names::index(id, &self.stem) };
-        (0..self.parts).map(move |part| names::part(id, &self.stem, part)).chain([own])
+        (0..self.parts).map(move |part| names::part(id, &self.stem, part)).chain([self.own_name(id)])
+    }
+
+    /// Returns true if `name` is one of [`Entry::names`].
+    pub(crate) fn has_name(&self, id: PartitionId, name: &str) -> bool {
+        match name.rsplit_once('.').and_then(|(_, part)| part.parse().ok()) {
+            Some(part) => part < self.parts && name == names::part(id, &self.stem, part),
+            None => name == self.own_name(id),
+        }
+    }
+
+    /// Returns the name of the page, or of the object's index.
+    fn own_name(&self, id: PartitionId) -> String {
+        if self.parts == 0 { names::page(id, &self.stem) } else { names::index(id, &self.stem) }
     }
 }
 
@@ -107,6 +184,12 @@ impl Entry {
 pub(crate) struct BatchId {
     pub offset: i64,
     pub epoch: i32,
+}
+
+impl BatchId {
+    fn is_plausible(self) -> bool {
+        is_plausible_count(self.offset) && self.epoch >= -1
+    }
 }
 
 /// How a transaction has ended.
@@ -166,12 +249,46 @@ impl Manifest {
         self.pages.iter().chain(&self.objects)
     }
 
-    /// Returns true if the format is known, and the entries cover exactly the offsets from at most `start` to `end`.
-    pub(crate) fn is_valid(&self) -> bool {
-        let first = self.entries().next().map_or(self.end, |first| first.from);
-        let end =
-            self.entries().try_fold(first, |end, entry| (entry.from == end && entry.to > end).then_some(entry.to));
-        self.version == FORMAT_VERSION && first <= self.start && end == Some(self.end)
+    /// Returns the sealed manifest that `round` writes, unless a reader with the limit `max_bytes` would reject it.
+    pub(crate) fn encode(&self, id: PartitionId, round: RoundId, max_bytes: usize) -> Result<Vec<u8>, StoreError> {
+        let sealed = seal(self);
+        let json = unseal(&sealed).filter(|_| sealed.len() <= max_bytes.min(MAX_MANIFEST_BYTES)).ok_or(TOO_LARGE);
+        let parsed = json.and_then(|json| Manifest::parse(json, id.partition, round.sequence));
+        parsed.map(|_| sealed).map_err(|reason| unwritable(&round.manifest(id), reason))
+    }
+
+    /// Parses and validates the unsealed manifest of `partition` that has the number `sequence` in its name.
+    pub(crate) fn parse(json: &[u8], partition: i32, sequence: u64) -> Checked<Manifest> {
+        let manifest: Manifest = parse_json(json, MAX_MANIFEST_BYTES)?;
+        manifest.validate(partition, sequence).map(|()| manifest)
+    }
+
+    fn validate(&self, partition: i32, sequence: u64) -> Checked {
+        require(self.version == FORMAT_VERSION, MALFORMED)?;
+        validate_description(&self.topic, self.partitions, &self.configs)?;
+        require((partition as usize) < self.partitions, "its topic does not have its partition")?;
+        self.inherited.iter().try_for_each(|inherited| inherited.contents.validate())?;
+        require(self.leader_epoch >= -1 && self.end_epoch >= -1, "its leader epochs are negative")?;
+        require(
+            0 <= self.start && self.start <= self.end && is_plausible_count(self.end),
+            "its offsets are out of range",
+        )?;
+        require(self.objects.len() <= 2 * PAGE_ENTRIES, "it lists too many objects")?;
+        self.pages.iter().try_for_each(|page| page.validate(true, sequence))?;
+        self.objects.iter().try_for_each(|object| object.validate(false, sequence))?;
+        let covered = covered_offsets(self.entries())?.unwrap_or(self.end..self.end);
+        require(covered.start <= self.start && covered.end == self.end, "its objects do not cover its offsets")?;
+        let is_plausible = |it: &CrossingTransaction| {
+            it.producer_id >= 0
+                && (0..self.end).contains(&it.first_offset)
+                && it.marker.is_plausible()
+                && !matches!(it.outcome, Outcome::Committed(last) if !last.is_plausible())
+        };
+        require(
+            self.crossing.iter().all(is_plausible)
+                && self.crossing.is_sorted_by(|one, next| one.producer_id < next.producer_id),
+            "its open transactions are out of order or out of range",
+        )
     }
 
     /// Returns the pointer to this manifest, once `round` has written it with `checksum`.
@@ -203,12 +320,12 @@ mod tests {
     fn sealed_contents_are_json_and_reveal_any_changed_bit() {
         let manifest = Manifest { topic: "t".to_owned(), end: 1234, ..Manifest::default() };
         let sealed = seal(&manifest);
-        assert_eq!(unseal(&sealed), Some(manifest));
+        assert_eq!(unseal(&sealed).and_then(|json| serde_json::from_slice(json).ok()), Some(manifest));
         assert_eq!(serde_json::from_slice::<serde_json::Value>(&sealed).expect("valid JSON")["contents"]["end"], 1234);
         for bit in 0..8 * sealed.len() {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(unseal::<Manifest>(&damaged), None, "bit {bit}");
+            assert_eq!(unseal(&damaged), None, "bit {bit}");
         }
     }
 }

@@ -56,6 +56,12 @@ impl MemoryPool {
 }
 
 impl PoolMemory {
+    /// Adds `bytes`, whatever the pool's limit.
+    pub(crate) fn grow(&mut self, bytes: usize) {
+        self.pool.used.update(|used| used + bytes);
+        self.reservation.force_resize(self.reservation.bytes() + bytes);
+    }
+
     /// Sets the amount to the size of the buffer, whatever the pool's limit.
     pub(crate) fn resize(&mut self, bytes: usize) {
         self.pool.used.update(|used| used - self.reservation.bytes() + bytes);

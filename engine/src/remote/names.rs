@@ -31,6 +31,13 @@ impl RoundId {
         format!("{offset:020}.{}-{:016x}", self.sequence, self.nonce)
     }
 
+    /// Returns the round whose stem for `offset` is exactly `stem`.
+    pub(crate) fn of_stem(stem: &str, offset: i64) -> Option<RoundId> {
+        let (sequence, nonce) = stem.split_once('.')?.1.split_once('-')?;
+        let round = RoundId { sequence: sequence.parse().ok()?, nonce: u64::from_str_radix(nonce, 16).ok()? };
+        (round.stem(offset) == stem).then_some(round)
+    }
+
     pub(crate) fn manifest(self, id: PartitionId) -> String {
         format!("{}/{MANIFEST}.{:020}-{:016x}", partition_directory(id), self.sequence, self.nonce)
     }
@@ -63,6 +70,16 @@ pub(crate) fn index(id: PartitionId, stem: &str) -> String {
 
 pub(crate) fn page(id: PartitionId, stem: &str) -> String {
     format!("{}/{stem}.page", partition_directory(id))
+}
+
+/// Returns the offset with which the name of a partition's object begins.
+pub(crate) fn offset_of(name: &str) -> Option<i64> {
+    name.rsplit('/').next()?.split_once('.')?.0.parse().ok()
+}
+
+/// Returns true if the instance id `id` cannot change the meaning of a name that has it.
+pub(crate) fn is_plain(id: &str) -> bool {
+    (1..=255).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// Returns the sequence number in the name of a partition's object, and whether that is a manifest. Returns `None` for

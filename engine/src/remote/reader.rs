@@ -24,7 +24,7 @@ use super::backoff::Backoff;
 use super::catalog::Catalog;
 use super::client::StoreClient;
 use super::index::{ObjectIndex, RemoteChecksumRange};
-use super::manifest::{Checksum, Entry};
+use super::manifest::Entry;
 use super::memory::{MemoryPool, PoolMemory};
 use super::names;
 use crate::io::local::{FifoLock, Notify};
@@ -472,10 +472,6 @@ impl RemoteReader {
     async fn locate(&self, key: Key, pointer: &RemotePointer) -> Result<(Entry, Rc<ObjectIndex>), StoreError> {
         let object = self.catalog.object_at(key.0, pointer, key.2).await?;
         let index = self.catalog.index(key.0, &object).await?;
-        assert!(
-            index.ranges_from(key.2).first().is_some_and(|range| range.from <= key.2),
-            "an index covers its object"
-        );
         Ok((object, index))
     }
 
@@ -485,15 +481,16 @@ impl RemoteReader {
         key: Key,
         index: &ObjectIndex,
         ranges: &[RemoteChecksumRange],
-        memory: PoolMemory,
+        mut memory: PoolMemory,
         missed_offset: Option<i64>,
     ) -> Option<Key> {
         if self.with_block(key, |_| ()).is_some() {
             return None;
         }
         let (from, to, last_use) = (ranges[0].from, ranges[ranges.len() - 1].to, self.client.io().now());
-        let aborted =
+        let aborted: Vec<_> =
             index.aborted.iter().filter(|it| it.first_offset < to && it.last_offset >= from).copied().collect();
+        memory.grow(aborted.capacity() * size_of::<AbortedTransaction>());
         let block = Block {
             to,
             ranges: Vec::new(),
@@ -528,8 +525,7 @@ impl RemoteReader {
         ranges: &[RemoteChecksumRange],
     ) -> Result<Vec<Bytes>, StoreError> {
         let began = self.client.io().now();
-        let pieces: Vec<_> = ranges.iter().map(|range| Checksum { bytes: range.length, crc: range.crc }).collect();
-        let loaded = self.client.get(&names::part(id, &object.stem, ranges[0].part), ranges[0].position, &pieces).await;
+        let loaded = self.client.get_batches(&names::part(id, &object.stem, ranges[0].part), ranges).await;
         if planted!(LoadEndsWithRequest) && self.client.io().now().since(began) > Duration::from_millis(500) {
             return Err(StoreError::new(crate::io::store::StoreErrorKind::Unavailable, "the fetch has returned"));
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::validation::{Checked, require};
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::config::Retention;
 use crate::metadata::configs::broker_configs::BrokerValues;
@@ -57,6 +58,11 @@ impl RetentionPolicy {
             bytes: config.retention_bytes.max(-1),
             by_record_time: config.retention_by_record_time,
         }
+    }
+
+    /// Checks a policy from the store.
+    pub(crate) fn validate(self) -> Checked {
+        require(self.ms >= -1 && self.bytes >= -1, "its retention is out of range")
     }
 
     /// Returns the policy of a topic without configs of its own.

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::Catalog;
 use super::client::StoreClient;
-use super::manifest::Checksum;
 use super::names;
 use crate::io::store::StoreError;
 use crate::log::PartitionId;
@@ -64,8 +63,8 @@ pub(crate) async fn verify(
             let count = rest
                 .iter()
                 .take_while(|it| it.part == first.part && ((it.position - first.position) as usize) < REQUEST_BYTES);
-            let pieces: Vec<_> = count.map(|range| Checksum { bytes: range.length, crc: range.crc }).collect();
-            let checked = match client.get(&names::part(id, &object.stem, first.part), first.position, &pieces).await {
+            let name = names::part(id, &object.stem, first.part);
+            let checked = match client.get_batches(&name, &rest[..count.count()]).await {
                 Ok(intact) => intact.len(),
                 Err(error) => note(first.from, first.to, error).map(|()| 1)?,
             };
@@ -75,7 +74,7 @@ pub(crate) async fn verify(
         if let Some(next) = rest.first() {
             break 'checked next.from;
         }
-        if let Err(error) = catalog.state(id, &object).await {
+        if let Err(error) = catalog.state(id, &object, pointer.end_epoch).await {
             note(object.from, object.to, error)?;
         }
         object.to

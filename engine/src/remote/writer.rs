@@ -13,10 +13,11 @@ use bytes::Bytes;
 use super::backoff::Backoff;
 use super::catalog::Catalog;
 use super::client::StoreClient;
-use super::index::{ObjectIndex, RemoteChecksumRange};
-use super::manifest::{Checksum, Entry, Manifest, PAGE_ENTRIES, seal};
+use super::index::{ObjectIndex, RemoteChecksumRange, parse_state};
+use super::manifest::{Checksum, Entry, Manifest, PAGE_ENTRIES};
 use super::memory::{MemoryPool, PoolMemory};
 use super::names::{self, RoundId};
+use super::validation::{TOO_LARGE, require, unwritable};
 use crate::io::store::{StoreError, StoreErrorKind};
 use crate::io::{Class, local};
 use crate::log::PartitionId;
@@ -27,6 +28,8 @@ use crate::record::batches;
 
 const MAX_PART_BYTES: usize = 8 << 20;
 const MAX_RANGE_BYTES: usize = 1 << 20;
+/// The maximum number of names that a round returns for deletion. A sweep must find the others.
+pub(crate) const MAX_DROPPED_NAMES: usize = 20_000;
 const MAX_PUTS_IN_FLIGHT: usize = 4;
 /// How often a PUT is attempted if the store denies it, or has accepted no object of the round yet.
 const MIN_PUT_ATTEMPTS: usize = 2;
@@ -127,7 +130,7 @@ impl RoundWriter {
     }
 
     /// Adds one or more whole batches to `object`, as one checksum range.
-    pub(crate) fn append(&self, object: &mut OpenObject, chunks: &[Bytes]) {
+    pub(crate) fn append(&self, object: &mut OpenObject, chunks: &[Bytes]) -> Result<(), RoundError> {
         let (part, memory) = object.part.as_mut().expect("an append must be prepared");
         let (entry, position) = (&mut object.entry, part.len());
         part.reserve_exact(self.part_bytes().max(position + chunks.iter().map(Bytes::len).sum::<usize>()) - position);
@@ -138,7 +141,7 @@ impl RoundWriter {
         let max_timestamp = all().map(|batch| batch.max_timestamp()).fold(-1, i64::max);
         let Checksum { bytes: length, crc } = Checksum::of(&part[position..]);
         assert!(to > entry.to, "the batches of an object must be in offset order");
-        object.ranges.push(RemoteChecksumRange {
+        let range = RemoteChecksumRange {
             from: entry.to,
             to,
             part: entry.parts,
@@ -146,9 +149,14 @@ impl RoundWriter {
             length,
             crc,
             max_timestamp,
-        });
+        };
+        require(part.len() <= self.client.max_read_bytes(), TOO_LARGE)
+            .and_then(|()| range.validate_batches(&part[position..]))
+            .map_err(|reason| unwritable(&names::part(self.id, &entry.stem, entry.parts), reason))?;
+        object.ranges.push(range);
         (entry.to, entry.bytes) = (to, entry.bytes + u64::from(length));
         entry.max_timestamp = entry.max_timestamp.max(max_timestamp);
+        Ok(())
     }
 
     /// Starts writing the part that is being filled, which releases its memory in time.
@@ -158,18 +166,26 @@ impl RoundWriter {
         self.put(names::part(self.id, &object.entry.stem, object.entry.parts - 1), part.into(), memory).await
     }
 
-    /// Starts writing the index of `object`, and returns its entry. `state` is the log state at its end.
+    /// Starts writing the index of `object`, and returns its entry. `state` is the log state at its end, and
+    /// `end_epoch` the leader epoch of its last record.
     pub(crate) async fn end_object(
         &mut self,
         mut object: OpenObject,
         aborted: Vec<AbortedTransaction>,
         state: &LogState,
+        end_epoch: i32,
         received_s: u32,
     ) -> Result<Entry, RoundError> {
         self.end_part(&mut object).await?;
         let (index, state) = (ObjectIndex { ranges: object.ranges, aborted }.encode(), state.encode());
         let entry = Entry { received_s, index: Checksum::of(&index), state: Checksum::of(&state), ..object.entry };
-        self.put_small(names::index(self.id, &entry.stem), [index, state].concat()).await?;
+        let name = names::index(self.id, &entry.stem);
+        let max_bytes = self.client.max_parsed_bytes();
+        require(index.len() <= max_bytes, TOO_LARGE)
+            .and_then(|()| ObjectIndex::parse(&index, &entry))
+            .and_then(|_| parse_state(&state, &entry, end_epoch, max_bytes))
+            .map_err(|reason| unwritable(&name, reason))?;
+        self.put_small(name, [index, state].concat()).await?;
         Ok(entry)
     }
 
@@ -183,7 +199,8 @@ impl RoundWriter {
         let (id, start, mut dropped) = (self.id, manifest.start, Vec::new());
         let mut keep_live = |objects: &[Entry]| {
             let (old, live) = objects.split_at(objects.partition_point(|object| object.to <= start));
-            dropped.extend(old.iter().flat_map(|object| object.names(id)));
+            let space = MAX_DROPPED_NAMES - dropped.len();
+            dropped.extend(old.iter().flat_map(|object| object.names(id)).take(space));
             live.to_vec()
         };
         manifest.objects = keep_live(&manifest.objects);
@@ -205,9 +222,8 @@ impl RoundWriter {
             let objects: Vec<Entry> = manifest.objects.drain(..PAGE_ENTRIES).collect();
             manifest.pages.push(self.put_page(&objects).await?);
         }
-        assert!(manifest.is_valid(), "a manifest must cover its offsets without a gap: {manifest:?}");
+        let bytes = manifest.encode(id, self.round, self.client.max_parsed_bytes())?;
         self.wait_for_puts(0).await?;
-        let bytes = seal(&manifest);
         Ok((manifest.pointer(self.round, Checksum::of(&bytes), oldest), bytes.into(), dropped))
     }
 
@@ -263,8 +279,7 @@ impl RoundWriter {
     }
 
     async fn put_page(&mut self, objects: &[Entry]) -> Result<Entry, RoundError> {
-        let bytes = serde_json::to_vec(objects).expect("a page can be serialized");
-        let page = Entry::of_page(self.round.stem(objects[0].from), objects, Checksum::of(&bytes));
+        let (page, bytes) = Entry::encode_page(self.id, self.round, objects)?;
         self.put_small(names::page(self.id, &page.stem), bytes).await?;
         Ok(page)
     }

@@ -71,7 +71,7 @@ pub enum RemoteCommand {
     /// afterwards. No restored record expires before resume-retention. Exits with status 3 if a part is not restored
     Restore {
         /// The old cluster's id, or the instance id in the store's owner marker. Passing it confirms the restore
-        /// without the interactive prompt
+        /// without the interactive prompt. The fingerprint from --dry-run confirms only the settings shown there
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
         /// Show what would be restored, but change nothing

@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use engine::node::remote_admin::RemoteRequest;
+use engine::metadata::acls::ResourceType;
+use engine::node::remote_admin::{Caller, RemoteRequest};
 use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
 use engine::protocol::{ApiError, ErrorCode};
 
@@ -10,7 +11,8 @@ use super::cluster::authorize_cluster;
 use super::error_fields;
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
-use crate::security::authorizer::Operation;
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
 /// Handles one step of a `corelog remote` command. Status and verification need Describe on the cluster, and all other
@@ -37,9 +39,40 @@ async fn perform(broker: &Broker, context: &RequestContext, body: &[u8]) -> Resu
         changes::check_acls_are_current(context)?;
     }
     let change = request.change();
-    let result = broker.remote_admin.serve(request).await;
+    let result = broker.remote_admin.serve_for(request, &Client { broker, context }).await;
     if let Some(change) = change {
         changes::audit(broker, context, [(change, error_fields(&result).0)]);
     }
     result
+}
+
+/// The client of one request.
+struct Client<'a> {
+    broker: &'a Broker,
+    context: &'a RequestContext,
+}
+
+impl Caller for Client<'_> {
+    fn authorize(&self, operation: Operation, kind: ResourceType, name: &str) -> Result<(), ApiError> {
+        let (resource, noun) = match kind {
+            ResourceType::Topic => (Resource::Topic(name), "topic"),
+            ResourceType::Group => (Resource::Group(name), "group"),
+            _ => (Resource::Cluster, "cluster"),
+        };
+        authorize(self.broker, self.context, operation, resource).map_err(|error| {
+            ApiError::new(error, format!("Permission denied: this needs {operation:?} on the {noun}."))
+        })
+    }
+
+    fn may_create_topics(&self) -> bool {
+        allows(self.broker, self.context, Operation::Create, Resource::Cluster)
+    }
+
+    fn enforces_acls(&self) -> bool {
+        self.broker.authorizer.is_some()
+    }
+
+    fn audit(&self, items: Vec<(String, i16)>) {
+        changes::audit(self.broker, self.context, items);
+    }
 }

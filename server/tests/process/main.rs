@@ -34,6 +34,7 @@ mod operations;
 mod sasl;
 mod scaling;
 mod security;
+mod setting_limit;
 mod staging;
 mod startup_errors;
 mod supervisor;

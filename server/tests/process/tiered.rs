@@ -1,5 +1,6 @@
 //! Tests tiered storage with a directory as the store, and the procedures of server/docs/tiered-storage.md.
 
+mod forged;
 mod lag;
 mod restore;
 

@@ -87,6 +87,25 @@ impl LogState {
         self.producers.open_transactions()
     }
 
+    /// Checks that this can be the state before `end`, in a log whose leader epoch there is at most `max_epoch`.
+    ///
+    /// # Errors
+    /// The part of the state that is wrong.
+    pub(crate) fn validate(&self, end: i64, max_epoch: i32, max_producers: usize) -> Result<(), &'static str> {
+        let starts = self.epochs.starts();
+        if !starts.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1)
+            || !starts.iter().all(|(epoch, start)| (-1..=max_epoch).contains(epoch) && (0..end).contains(start))
+        {
+            Err("its leader epochs are out of order or out of range")
+        } else if !self.producers.is_plausible_below(end, max_producers) {
+            Err("its producers are too many for this node's --memory, or have values that are out of range")
+        } else if !self.append_times.is_plausible_below(end) {
+            Err("its append times are out of range")
+        } else {
+            Ok(())
+        }
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         self.epochs.encode(&mut out);
@@ -103,5 +122,43 @@ impl LogState {
             append_times: AppendTimes::decode(&mut bytes)?,
         };
         bytes.is_empty().then_some(state)
+    }
+}
+
+#[cfg(feature = "sim")]
+impl LogState {
+    /// Returns a state below offset 100 and leader epoch 5 that has every kind of field, for fuzzing.
+    pub(crate) fn sample() -> LogState {
+        use crate::log::producers::aborted::RevokedTransaction;
+        use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
+        let mut producers = ProducerStates::default();
+        for (producer_id, offset) in [(7, 20), (8, 30)] {
+            let mut batch = crate::record::BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
+            batch.append(5, None, None, &[]);
+            batches(&batch.finish()).flatten().for_each(|batch| _ = producers.apply(&batch, offset));
+        }
+        let mut producers = producers.at_log_end();
+        producers.revoked.push(RevokedTransaction { producer_id: 6, first_offset: 3, marker_offset: 9 });
+        let mut times = AppendTimeIndex::default();
+        times.record(TimeSpan { offset: 0, first_s: 5, last_s: 6 }, 100);
+        let epochs = LeaderEpochs::from_starts(vec![(0, 0), (5, 50)]).expect("the epochs increase");
+        LogState { epochs, producers, append_times: times.times().clone() }
+    }
+
+    /// Uses a state that is valid before `end` and up to the leader epoch `epoch` as a log does that resumes there.
+    pub(crate) fn exercise(mut self, end: i64, epoch: i32) {
+        use crate::record::control::{EndTransactionMarker, end_transaction_marker};
+        self.epochs.assign(epoch + 1, end);
+        assert_eq!(self.epochs.end_of(epoch + 1, end), (epoch + 1, end));
+        crate::log::recovery::append_times::AppendTimeIndex::default().reset(&self.append_times, end);
+        let open: Vec<_> = self.open_transactions().collect();
+        let mut producers = ProducerStates::restore(self.producers);
+        for (offset, (producer_id, ..)) in (end..).zip(open) {
+            let marker =
+                EndTransactionMarker { committed: false, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
+            let bytes = end_transaction_marker(&marker, 0);
+            assert!(batches(&bytes).flatten().all(|batch| producers.apply(&batch, offset).is_some()));
+        }
+        assert_eq!(producers.first_open_offset(), None);
     }
 }

@@ -51,7 +51,7 @@ impl Retention {
     /// `None`, only the size limit applies.
     pub(crate) fn allows_deleting(self, oldest: &RetentionUnit, log_bytes: u64, now_ms: Option<i64>) -> bool {
         let is_old = self.ms >= 0 && now_ms.is_some_and(|now_ms| oldest.age_ms(now_ms, self.by_record_time) > self.ms);
-        is_old || u64::try_from(self.bytes).is_ok_and(|bytes| log_bytes - oldest.bytes >= bytes)
+        is_old || u64::try_from(self.bytes).is_ok_and(|bytes| log_bytes.saturating_sub(oldest.bytes) >= bytes)
     }
 }
 

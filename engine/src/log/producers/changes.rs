@@ -3,7 +3,7 @@
 //! Each producer's state is reference-counted, so that the live log and a checkpoint being written can share it.
 //! Sequence validation and fencing are in [`super::state`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
@@ -240,6 +240,21 @@ impl ProducerChanges {
         for producer in self.known.values_mut().filter(|it| it.open_since.is_some() && it.last_offset < offset) {
             Arc::make_mut(producer).open_since = None;
         }
+    }
+
+    /// Returns true if at most `max_producers` are listed, and batches below `end` can have led to this state.
+    pub(in crate::log) fn is_plausible_below(&self, end: i64, max_producers: usize) -> bool {
+        let is_range = |first: i64, last: i64| 0 <= first && first <= last && last < end;
+        let mut open = BTreeSet::new();
+        let is_plausible = |(id, producer): (&i64, &Arc<Producer>)| {
+            *id >= 0
+                && (-1..end).contains(&producer.last_offset)
+                && producer.open_since.is_none_or(|first| is_range(first, producer.last_offset) && open.insert(first))
+                && producer.batches().iter().all(|batch| is_range(batch.base_offset, batch.last_offset))
+        };
+        self.known.len() + self.revoked.len() <= max_producers
+            && self.known.iter().all(is_plausible)
+            && self.revoked.iter().all(|it| it.producer_id >= 0 && is_range(it.first_offset, it.marker_offset))
     }
 
     pub(super) fn into_known(self) -> BTreeMap<i64, Arc<Producer>> {

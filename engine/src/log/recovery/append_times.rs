@@ -89,6 +89,13 @@ impl AppendTimes {
         times
     }
 
+    /// Returns true if this can be the index of a log that ends at `end`.
+    pub(in crate::log) fn is_plausible_below(&self, end: i64) -> bool {
+        self.spans.len() <= MAX_SPANS
+            && self.spans.first().is_none_or(|span| span.offset >= 0)
+            && [self.end, self.markers_end].iter().all(|offset| (0..=end).contains(offset))
+    }
+
     /// Forgets the offsets from `end` on.
     pub(crate) fn truncate(&mut self, end: i64) {
         if end < self.end {

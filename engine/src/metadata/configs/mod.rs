@@ -5,6 +5,7 @@
 
 pub mod broker_configs;
 pub mod config_docs;
+pub(crate) mod dynamic_configs;
 pub mod effective;
 pub mod reference;
 pub mod resource_configs;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 
 use super::{RemoteAdmin, invalid, stopping};
 use crate::coordinator::group::{GroupReply, GroupRequest};
@@ -21,9 +20,11 @@ use crate::node::Core;
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
 use crate::protocol::{ApiError, ErrorCode};
 use crate::remote::backup::{
-    self, BrokerDefaults, Dated, Position, Progress, SavedMetadata, SavedOffset, SavedOffsets,
+    self, BrokerDefaults, Contents, Dated, Position, Progress, Rejected, SavedMetadata, SavedOffset, SavedOffsets,
 };
+use crate::remote::client::MAX_PARSED_BYTES;
 use crate::remote::manifest::{Checksum, seal};
+use crate::remote::validation::{check_json_size, unwritable};
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::RemoteTask;
 use crate::version::Version;
@@ -228,7 +229,7 @@ impl Backups {
     async fn write(
         &mut self,
         directory: String,
-        backup: Dated<impl Serialize>,
+        mut backup: Dated<impl Contents>,
         rewrite: Rewrite,
         is_empty: bool,
     ) -> Result<(), ApiError> {
@@ -241,7 +242,14 @@ impl Backups {
         if self.written.get(&directory).is_some_and(is_current) {
             return Ok(());
         }
+        let mut rejected = Rejected::default();
+        backup.contents.validate(&mut rejected).map_err(|reason| unwritable(&directory, reason))?;
+        for item in rejected.into_descriptions() {
+            tracing::warn!(directory, item, "leaving an item out of a backup, because a restore would reject it");
+        }
         let sealed = Bytes::from(seal(&backup));
+        // The limit of a reader also depends on its memory, which the operator can raise.
+        check_json_size(&sealed, MAX_PARSED_BYTES).map_err(|reason| unwritable(&directory, reason))?;
         let _memory = self.admin.pool.reserve(2 * sealed.len()).await;
         self.admin.check_owner().await?;
         let own = self.admin.image().instance_id.clone();

@@ -3,8 +3,11 @@
 //! Every step can be repeated. A step that an operator could undo afterwards is recorded in the store, and is not done
 //! again. [`procedure`] puts the steps in order.
 
+#[cfg(feature = "sim")]
+pub mod fuzzing;
 mod offsets;
 pub mod procedure;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,21 +15,31 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::offsets::OffsetsStep;
-use super::{RemoteAdmin, backups, invalid, json};
-use crate::controller::remote::{RemoteChange, RemoteRestore};
+use self::settings::SettingsOutcome;
+use super::{Caller, RemoteAdmin, backups, invalid, json};
+use crate::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
+use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::controller::{ControllerRequest, NewTopic};
+use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
+use crate::metadata::acls::{Operation, ResourceType};
 use crate::metadata::configs::broker_configs;
 use crate::metadata::image::LocalImage;
 use crate::metadata::records::encode_all;
-use crate::metadata::remote::{ObjectSummary, RESTORE_PRODUCER_ID_GAP, RemotePointer};
-use crate::metadata::{MetadataImage, MetadataRecord, is_internal};
+use crate::metadata::remote::{RESTORE_PRODUCER_ID_GAP, RemotePointer};
+use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::remote::adoption::Listing;
-use crate::remote::backup::{self, BACKUPS, BrokerDefaults, Dated, Milestone, Progress, SavedMetadata, SavedTopic};
-use crate::remote::manifest::Entry;
-use crate::remote::names::{self, OWNERS, TOPICS};
-use crate::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
+use crate::remote::adoption::Candidate;
+use crate::remote::backup::{
+    self, BACKUPS, BrokerDefaults, Dated, Found, Milestone, Progress, SavedMetadata, SavedTopic,
+};
+use crate::remote::catalog::Catalog;
+use crate::remote::listing::Listing;
+use crate::remote::manifest::{Entry, Manifest};
+use crate::remote::names::{self, OWNERS, RoundId, TOPICS};
+use crate::remote::retention::{RetentionPolicy, as_unit};
+use crate::remote::settings::SavedSetting;
+use crate::remote::validation::corrupt;
 
 type Configs = BTreeMap<String, String>;
 
@@ -34,6 +47,8 @@ type Configs = BTreeMap<String, String>;
 const RECORDS_PER_REQUEST: usize = 500;
 /// The replication factor of a topic that is newer than the backup.
 const DEFAULT_REPLICATION_FACTOR: usize = 3;
+/// The number of the old cluster's brokers whose defaults are read.
+const MAX_OLD_BROKERS: usize = 1_000;
 /// How long a step waits for the metadata that an earlier step has seen on another broker.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -52,10 +67,15 @@ pub enum RestoreStep {
     Inspect(String, i32),
     /// Counts the offsets of such a partition that a policy would delete now: `u64`.
     CountExpired(String, i32, RetentionPolicy),
-    /// Counts the groups whose offsets a coordinator partition of the cluster has saved: `usize`.
+    /// Counts the groups whose offsets a coordinator partition of the cluster has saved: the number, and
+    /// descriptions of the invalid backups.
     CountGroups(String, i32),
-    /// Takes the store over from the cluster, and restores its configs and quotas: the metadata offset.
+    /// Takes the store over from the cluster: the metadata offset.
     TakeOver(String),
+    /// Restores configs, quotas and ACLs of the cluster: `SettingsOutcome`.
+    Settings(String, Vec<SavedSetting>),
+    /// Records that the configs and quotas of the cluster are restored: `()`.
+    MarkSettings(String),
     /// Like [`RestoreStep::Inspect`], but copies the manifest for a new pointer.
     Prepare(String, i32),
     /// Records that a newer topic has replaced the topic with this id: `()`.
@@ -68,8 +88,22 @@ pub enum RestoreStep {
     /// Writes this broker's first backup of offsets: the coordinator partitions that it has not saved, if there are
     /// any coordinators. The broker first applies the metadata up to the given offset.
     SaveOffsets(i64),
-    /// Restores the cluster's ACLs. With `true`, also lets the backups of this cluster begin: `()`.
-    Finish(String, bool),
+    /// Restores the last ACLs, and lets the backups of this cluster begin: `SettingsOutcome`.
+    Finish(FinishStep),
+}
+
+/// The last step of a restore. Its ACLs may deny the client any further step.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FinishStep {
+    instance_id: String,
+    /// The ACLs of the cluster resource.
+    acls: Vec<SavedSetting>,
+    /// True if all other ACLs are restored.
+    has_other_acls: bool,
+    /// True if everything but the ACLs is restored.
+    is_complete: bool,
+    /// True if the restore finishes even if something is not restored.
+    skips_failures: bool,
 }
 
 impl RestoreStep {
@@ -79,30 +113,30 @@ impl RestoreStep {
             Self::TakeOver(cluster) => Some(format!("take the remote store over from cluster {cluster}")),
             Self::Topic(topic, _) => Some(format!("restore the topic {}", topic.name)),
             Self::Offsets(step) => Some(format!("restore group offsets of cluster {}", step.instance_id)),
-            Self::Finish(cluster, _) => Some(format!("restore the ACLs of cluster {cluster}")),
+            Self::Finish(step) => Some(format!("restore the ACLs of cluster {}", step.instance_id)),
             _ => None,
         }
     }
 }
 
 /// A summary of the newest backup of the cluster that used the store before, and of the cluster that restores it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Backup {
     /// The old cluster's id as its clients saw it.
     cluster_id: String,
     instance_id: String,
-    /// The time of the backup in milliseconds since the Unix epoch, or `None` if the cluster never wrote one.
-    time_ms: Option<i64>,
+    /// The name of the backup, or `None` if the cluster has no valid one.
+    name: Option<String>,
+    /// True if the cluster has backups of its metadata, and none of them is valid.
+    is_lost: bool,
+    /// Names the backups that are not valid, or that have invalid items.
+    problems: Vec<String>,
     /// The topics, tiered or not.
     topics: Dated<Vec<SavedTopic>>,
     /// The longest defaults of the old brokers, with the position of the oldest of their backups.
     defaults: Option<Dated<BrokerDefaults>>,
-    /// The cluster-wide configs that are still to be restored.
-    cluster_configs: Configs,
-    /// The number of configs and quotas that are still to be restored.
-    settings: usize,
-    /// The number of ACLs that are still to be restored.
-    acls: usize,
+    /// The configs, quotas and ACLs that are still to be restored.
+    settings: Vec<SavedSetting>,
     /// The ids of deleted and replaced topics, whose remaining objects must not be restored.
     deleted_ids: BTreeSet<String>,
     /// The coordinator partitions that have saved offsets.
@@ -111,6 +145,8 @@ struct Backup {
     existing: BTreeMap<String, (String, usize)>,
     /// This cluster's brokers, each with true if it is fenced.
     brokers: BTreeMap<i32, bool>,
+    /// The number of partitions that one topic can have in this cluster.
+    max_partitions: usize,
     metadata_offset: i64,
     /// The broker's time, in milliseconds since the Unix epoch.
     now_ms: i64,
@@ -137,8 +173,10 @@ struct StoredPartition {
     topic: Option<SavedTopic>,
     /// The retention that topics inherited on the manifest's writer.
     inherited: Option<Dated<RetentionPolicy>>,
-    /// A description of missing objects, for the operator.
-    problem: Option<String>,
+    /// The name of the manifest.
+    source: String,
+    /// Describes the missing and the invalid objects, for the operator.
+    problems: Vec<String>,
 }
 
 /// The effect of resuming the retention of a restored partition.
@@ -150,7 +188,7 @@ pub struct Resumption {
     pub expired: u64,
 }
 
-pub(super) async fn serve(admin: &RemoteAdmin, step: RestoreStep) -> Result<Vec<u8>, ApiError> {
+pub(super) async fn serve(admin: &RemoteAdmin, step: RestoreStep, caller: &dyn Caller) -> Result<Vec<u8>, ApiError> {
     match step {
         RestoreStep::FindBackup => json(find_backup(admin).await),
         RestoreStep::ListPartitions(after) => json(list_partitions(admin, &after).await),
@@ -161,18 +199,25 @@ pub(super) async fn serve(admin: &RemoteAdmin, step: RestoreStep) -> Result<Vec<
         RestoreStep::Inspect(id, partition) => json(read_partition(admin, &id, partition, false).await),
         RestoreStep::CountExpired(id, partition, policy) => json(count_stored(admin, &id, partition, policy).await),
         RestoreStep::CountGroups(cluster, partition) => {
-            json(offsets::read(admin, &cluster, partition).await.map(|groups| groups.len()))
+            json(offsets::read(admin, &cluster, partition).await.map(|(groups, problems)| (groups.len(), problems)))
         }
         RestoreStep::TakeOver(cluster) => json(take_over(admin, &cluster).await.map(|()| admin.image().offset)),
+        RestoreStep::Settings(cluster, saved) => {
+            json(settings::restore(admin, caller, &progress_of(admin, &cluster).await?, saved).await)
+        }
+        RestoreStep::MarkSettings(cluster) => {
+            progress_of(admin, &cluster).await?;
+            json(record(admin, Milestone::Settings).await)
+        }
         RestoreStep::Prepare(id, partition) => json(read_partition(admin, &id, partition, true).await),
         RestoreStep::MarkReplaced(id) => json(record(admin, Milestone::Replaced(&parse_id(&id)?.to_string())).await),
-        RestoreStep::Topic(topic, pointers) => json(create_topic(admin, topic, pointers).await),
-        RestoreStep::Offsets(step) => json(offsets::restore(admin, step).await),
+        RestoreStep::Topic(topic, pointers) => json(create_topic(admin, caller, topic, pointers).await),
+        RestoreStep::Offsets(step) => json(offsets::restore(admin, caller, step).await),
         RestoreStep::SaveOffsets(offset) => {
             image_at(admin, offset).await?;
             json(backups::save_restored_offsets(&admin.core).await)
         }
-        RestoreStep::Finish(cluster, is_complete) => json(finish(admin, &cluster, is_complete).await),
+        RestoreStep::Finish(step) => json(finish(admin, caller, step).await),
     }
 }
 
@@ -182,8 +227,7 @@ fn parse_id(text: &str) -> Result<Uuid, ApiError> {
 
 /// Rejects a cluster id that would change the meaning of a name in the store.
 fn check_cluster_id(admin: &RemoteAdmin, id: &str) -> Result<(), ApiError> {
-    let is_plain = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if is_plain && id != admin.image().instance_id {
+    if names::is_plain(id) && id != admin.image().instance_id {
         Ok(())
     } else {
         Err(invalid("The id is not that of another cluster."))
@@ -203,8 +247,19 @@ async fn image_at(admin: &RemoteAdmin, offset: i64) -> Result<LocalImage, ApiErr
     Ok(admin.image())
 }
 
-async fn progress(admin: &RemoteAdmin) -> Result<Progress, ApiError> {
-    Ok(Progress::load(&admin.client, &admin.image().instance_id).await?)
+/// Returns the progress of the restore of the cluster `instance_id`, which must have begun.
+async fn progress_of(admin: &RemoteAdmin, instance_id: &str) -> Result<Progress, ApiError> {
+    let progress = Progress::load(&admin.client, &admin.image().instance_id).await?;
+    if progress.source() != Some(instance_id) {
+        return Err(invalid("No restore of that cluster has begun. Run the command again."));
+    }
+    Ok(progress)
+}
+
+/// Returns the number of partitions that one topic can have. The controller creates a topic in steps, so a larger one
+/// would take the partitions of all others before it fails.
+fn max_partitions(admin: &RemoteAdmin) -> usize {
+    admin.core.config().limits().partitions.max(MAX_PARTITIONS_PER_REQUEST)
 }
 
 async fn record(admin: &RemoteAdmin, milestone: Milestone<'_>) -> Result<(), ApiError> {
@@ -219,7 +274,7 @@ async fn other_owners(admin: &RemoteAdmin) -> Result<Vec<(String, String)>, ApiE
     Ok(markers.into_iter().filter_map(with_id).filter(|(id, _)| *id != image.instance_id).collect())
 }
 
-async fn metadata(admin: &RemoteAdmin, instance_id: &str) -> Result<Option<(i64, Dated<SavedMetadata>)>, ApiError> {
+async fn metadata(admin: &RemoteAdmin, instance_id: &str) -> Result<Found<SavedMetadata>, ApiError> {
     check_cluster_id(admin, instance_id)?;
     Ok(backup::read(&admin.client, &backup::metadata_directory(instance_id)).await?)
 }
@@ -233,14 +288,17 @@ async fn predecessor(admin: &RemoteAdmin, backups: &[String]) -> Result<String, 
     if let Some(source) = Progress::of(backups, &own).source() {
         return Ok(source.to_owned());
     }
-    let owner = other_owners(admin).await?.pop().map(|(id, _)| id);
-    let writer = |name: &String| match name.split('/').collect::<Vec<_>>()[..] {
-        [_, id, "metadata", _] if id != own && !Progress::of(backups, id).is_unfinished() => {
-            Some((owner.as_deref() == Some(id), backup::time_of(name)?, id.to_owned()))
+    let owner = other_owners(admin).await?.into_iter().map(|(id, _)| id).rfind(|id| names::is_plain(id));
+    let mut newest = BTreeMap::new();
+    for name in backups {
+        if let [_, id, "metadata", _] = name.split('/').collect::<Vec<_>>()[..] {
+            let time = newest.entry(id).or_default();
+            *time = backup::time_of(name).max(*time);
         }
-        _ => None,
-    };
-    backups.iter().filter_map(writer).max().map(|(.., id)| id).or(owner).ok_or_else(|| {
+    }
+    newest.retain(|id, _| *id != own && names::is_plain(id) && !Progress::of(backups, id).is_unfinished());
+    let writers = newest.into_iter().filter_map(|(id, time)| Some((owner.as_deref() == Some(id), time?, id)));
+    writers.max().map(|(.., id)| id.to_owned()).or(owner).ok_or_else(|| {
         invalid("The remote store has nothing from another cluster. Check that --remote-store is the old cluster's.")
     })
 }
@@ -257,17 +315,16 @@ async fn longest_defaults(
     backups: &[String],
     instance_id: &str,
     saved: &Dated<SavedMetadata>,
+    problems: &mut Vec<String>,
 ) -> Result<Option<Dated<BrokerDefaults>>, ApiError> {
     let parent = backup::brokers_directory(instance_id);
     let mut all = Vec::new();
-    for broker in numbered_directories(backups, &parent) {
-        let read = match backup::read::<BrokerDefaults>(&admin.client, &format!("{parent}/{broker}")).await {
-            // The retention is paused, so a corrupt backup of the defaults need not prevent the restore.
-            Err(error) if error.kind.is_object_lost() => None,
-            read => read?,
-        };
+    for broker in numbered_directories(backups, &parent).into_iter().take(MAX_OLD_BROKERS) {
+        // The retention is paused, so a corrupt backup of the defaults need not prevent the restore.
+        let found = backup::read::<BrokerDefaults>(&admin.client, &format!("{parent}/{broker}")).await?;
+        problems.extend(found.problems.into_iter().take(1));
         let is_member = saved.contents.brokers.contains(&broker);
-        all.extend(read.map(|(_, defaults)| defaults).filter(|it| is_member || it.position > saved.position));
+        all.extend(found.newest.map(|(_, defaults)| defaults).filter(|it| is_member || it.position > saved.position));
     }
     Ok(all.into_iter().reduce(|one, two| Dated {
         position: one.position.min(two.position),
@@ -281,9 +338,12 @@ async fn longest_defaults(
 async fn find_backup(admin: &RemoteAdmin) -> Result<Backup, ApiError> {
     let names = admin.client.list_all(BACKUPS).await?;
     let instance_id = predecessor(admin, &names).await?;
-    let (time_ms, saved) = metadata(admin, &instance_id).await?.unzip();
+    let found = metadata(admin, &instance_id).await?;
+    let is_lost = found.is_lost();
+    let Found { newest, mut problems } = found;
+    let (name, saved) = newest.unzip();
     let saved = saved.unwrap_or_default();
-    let defaults = longest_defaults(admin, &names, &instance_id, &saved).await?;
+    let defaults = longest_defaults(admin, &names, &instance_id, &saved, &mut problems).await?;
     let Dated { position, contents: saved } = saved;
     let image = admin.image();
     let progress = Progress::of(&names, &image.instance_id);
@@ -291,21 +351,28 @@ async fn find_backup(admin: &RemoteAdmin) -> Result<Backup, ApiError> {
     if is_finished && !image.knows_all_deletions() {
         return Err(invalid("The restore has finished, and this cluster has deleted too many topics to repeat it."));
     }
-    let settings = if progress.has(Milestone::Settings) { Vec::new() } else { missing_settings(&saved, &image)? };
-    let acls = if progress.has(Milestone::Acls) { 0 } else { acls(&saved)?.len() };
+    let yield_budget = YieldBudget::new(admin.core.io());
+    let mut pending = Vec::new();
+    for setting in saved.settings {
+        yield_budget.spend(1 + 16 * setting.bytes() / BYTES_PER_COST).await;
+        if setting.record().is_ok_and(|record| settings::is_pending(&record, &image, &progress)) {
+            pending.push(setting);
+        }
+    }
     let deleted = image.deleted.iter().chain(image.remote.purges.keys()).map(ToString::to_string);
     Ok(Backup {
-        cluster_id: if time_ms.is_some() { saved.cluster_id } else { instance_id.clone() },
-        time_ms,
+        cluster_id: if name.is_some() { saved.cluster_id } else { instance_id.clone() },
+        name,
+        is_lost,
+        problems,
         topics: Dated { position, contents: saved.topics },
         defaults,
-        cluster_configs: cluster_configs(&settings),
-        settings: settings.len(),
-        acls,
+        settings: pending,
         deleted_ids: deleted.chain(saved.purges).chain(progress.replaced_topics().map(str::to_owned)).collect(),
         offset_partitions: numbered_directories(&names, &backup::offsets_directory(&instance_id)),
         existing: image.topics.values().map(|it| (it.id.to_string(), (it.name.clone(), it.partitions.len()))).collect(),
         brokers: image.brokers.keys().map(|id| (*id, image.is_fenced(*id))).collect(),
+        max_partitions: max_partitions(admin),
         metadata_offset: image.offset,
         now_ms: admin.core.io().wall_clock_ms(),
         is_finished,
@@ -334,57 +401,6 @@ fn inherited(admin: &RemoteAdmin, image: &MetadataImage, mut restored: Configs) 
     RetentionPolicy::inherited(&image.broker_values(&admin.core.config().settings).with(false, &restored))
 }
 
-async fn restore_records(admin: &RemoteAdmin, records: &[MetadataRecord]) -> Result<(), ApiError> {
-    for records in records.chunks(RECORDS_PER_REQUEST) {
-        admin.submit(ControllerRequest::RestoreRemote(RemoteRestore::Settings(encode_all(records)))).await?;
-    }
-    Ok(())
-}
-
-fn settings(saved: &SavedMetadata) -> Result<Vec<MetadataRecord>, ApiError> {
-    saved.settings().ok_or_else(|| invalid("The backup was written by a newer version of Corelog."))
-}
-
-fn acls(saved: &SavedMetadata) -> Result<Vec<MetadataRecord>, ApiError> {
-    Ok(settings(saved)?.into_iter().filter(|record| matches!(record, MetadataRecord::Acl { .. })).collect())
-}
-
-/// Returns the saved configs and quotas that the operator has not set in this cluster.
-fn missing_settings(saved: &SavedMetadata, image: &MetadataImage) -> Result<Vec<MetadataRecord>, ApiError> {
-    let is_missing = |record: &MetadataRecord| match record {
-        MetadataRecord::BrokerConfig { name, .. } => !image.cluster_configs.contains_key(name),
-        MetadataRecord::ClientQuota { entity, key, .. } => {
-            image.quotas.get(entity).is_none_or(|values| !values.contains_key(key))
-        }
-        MetadataRecord::ResourceConfig { kind, resource, name, .. } => {
-            image.resource_config(*kind, resource).is_none_or(|configs| !configs.contains_key(name))
-        }
-        _ => false,
-    };
-    Ok(settings(saved)?.into_iter().filter(is_missing).collect())
-}
-
-fn cluster_configs(records: &[MetadataRecord]) -> Configs {
-    let config = |record: &MetadataRecord| match record {
-        MetadataRecord::BrokerConfig { name, value, .. } => Some((name.clone(), value.clone()?)),
-        _ => None,
-    };
-    records.iter().filter_map(config).collect()
-}
-
-/// Returns the topic configs that keep the restored `settings` from deleting records of this cluster's own topics.
-fn protect_own_topics(admin: &RemoteAdmin, settings: &[MetadataRecord]) -> Vec<MetadataRecord> {
-    let image = admin.image();
-    let before = inherited(admin, &image, Configs::new());
-    let after = inherited(admin, &image, cluster_configs(settings));
-    let mut records = Vec::new();
-    for topic in image.topics.values().filter(|topic| before != after && !is_internal(&topic.name)) {
-        let record = |(name, value)| MetadataRecord::TopicConfig { topic_id: topic.id, name, value: Some(value) };
-        records.extend(preserving_configs(&topic.configs, before, after).into_iter().map(record));
-    }
-    records
-}
-
 async fn take_over(admin: &RemoteAdmin, instance_id: &str) -> Result<(), ApiError> {
     check_cluster_id(admin, instance_id)?;
     let owners = other_owners(admin).await?;
@@ -397,9 +413,9 @@ async fn take_over(admin: &RemoteAdmin, instance_id: &str) -> Result<(), ApiErro
     if !owners.is_empty() && !image.remote.pointers.is_empty() {
         return Err(invalid("This cluster already has remote records. Restore into a new cluster."));
     }
-    if !Progress::of(&backups, &image.instance_id).has(Milestone::Settings) {
-        // An unreadable backup must not stop the old cluster.
-        settings(&metadata(admin, instance_id).await?.unwrap_or_default().1.contents)?;
+    if !Progress::of(&backups, &image.instance_id).has(Milestone::TakenOver) {
+        // A store that refuses to return the backup must not stop the old cluster.
+        metadata(admin, instance_id).await?;
         record(admin, Milestone::Source(instance_id)).await?;
         // With its marker in the store, this cluster stops the old one even if the deletions fail.
         let marker = match &image.remote.owner {
@@ -411,7 +427,7 @@ async fn take_over(admin: &RemoteAdmin, instance_id: &str) -> Result<(), ApiErro
         let writers = backups.iter().filter_map(|name| name.split('/').nth(1));
         let clusters: BTreeSet<&str> =
             writers.chain(owners.iter().map(|(id, _)| id.as_str())).filter(|id| *id != image.instance_id).collect();
-        restore_settings(admin, instance_id, RESTORE_PRODUCER_ID_GAP.saturating_mul(clusters.len() as i64)).await?;
+        restore_ids(admin, instance_id, RESTORE_PRODUCER_ID_GAP.saturating_mul(clusters.len().max(1) as i64)).await?;
         tracing::info!("this cluster has taken the remote store over from cluster {instance_id}");
     }
     for (_, marker) in owners {
@@ -420,18 +436,19 @@ async fn take_over(admin: &RemoteAdmin, instance_id: &str) -> Result<(), ApiErro
     Ok(admin.check_owner().await?)
 }
 
-/// Restores the configs, quotas and purges, and skips `producer_id_gap` producer ids.
-async fn restore_settings(admin: &RemoteAdmin, instance_id: &str, producer_id_gap: i64) -> Result<(), ApiError> {
-    let saved = metadata(admin, instance_id).await?.unwrap_or_default().1.contents;
-    let settings = missing_settings(&saved, &admin.image())?;
-    let mut records = protect_own_topics(admin, &settings);
-    records.extend(settings);
-    records.push(MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(producer_id_gap) });
-    for id in &saved.purges {
-        records.push(MetadataRecord::RemotePurge { topic_id: parse_id(id)?, is_done: false });
+/// Restores the purges, and skips `producer_id_gap` producer ids.
+async fn restore_ids(admin: &RemoteAdmin, instance_id: &str, producer_id_gap: i64) -> Result<(), ApiError> {
+    let found = metadata(admin, instance_id).await?;
+    let is_lost = found.is_lost();
+    let saved = found.into_contents().unwrap_or_default();
+    let next = MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(producer_id_gap) };
+    let purge = |id: &String| Some(MetadataRecord::RemotePurge { topic_id: id.parse().ok()?, is_done: false });
+    let purges = saved.purges.chunks(RECORDS_PER_REQUEST).map(|ids| ids.iter().filter_map(purge).collect());
+    for records in [vec![next]].into_iter().chain(purges) {
+        admin.submit(ControllerRequest::RestoreRemote(RemoteRestore::Records(encode_all(&records)))).await?;
     }
-    restore_records(admin, &records).await?;
-    record(admin, Milestone::Settings).await
+    // The operator may repair the backup and repeat the restore.
+    if is_lost { Ok(()) } else { record(admin, Milestone::TakenOver).await }
 }
 
 /// Describes a partition by its newest manifest. With `copies`, the pointer names a copy of that manifest.
@@ -445,64 +462,114 @@ async fn read_partition(
     if copies {
         admin.check_owner().await?;
     }
-    let listing = Listing::load(&admin.client, id).await?;
-    let Some(mut candidate) = listing.newest(&admin.client, &admin.catalog()).await? else {
+    let listing = Listing::load(&admin.client, id, None).await?;
+    let empty = RemotePointer { sequence: listing.next_sequence(0), ..RemotePointer::default() };
+    // Unlike a failure of the store, this error is not worth a retry.
+    let out_of_range = |name: &str| invalid(corrupt(name, "it has values that are out of range").message);
+    check_pointer(&empty, 0).map_err(|_| out_of_range(&listing.newest_name))?;
+    let catalog = admin.catalog();
+    let (candidate, mut problems) = listing.newest(&admin.client, &catalog).await?;
+    let Some(mut candidate) = candidate else {
         // Only the first round leaves objects without a manifest. Otherwise the objects must survive the sweep.
-        let is_frozen = listing.max_sequence() > 1 || listing.manifests().next().is_some();
+        let is_frozen = listing.has_had_manifest();
         let problem = "the manifest is lost; the partition starts empty and frozen, and its objects are kept";
-        let pointer = RemotePointer { sequence: listing.next_sequence(0), is_frozen, ..RemotePointer::default() };
-        return Ok(StoredPartition { pointer, problem: is_frozen.then(|| problem.into()), ..Default::default() });
+        problems.extend(is_frozen.then(|| problem.to_owned()));
+        return Ok(StoredPartition { pointer: RemotePointer { is_frozen, ..empty }, problems, ..Default::default() });
     };
+    let source = listing.path(&candidate.name);
+    let mut pointer = candidate.pointer(RoundId::default(), Default::default());
+    check_pointer(&pointer, candidate.manifest.leader_epoch).map_err(|_| out_of_range(&source))?;
     let image = admin.image();
-    let pointer = if !copies {
-        candidate.pointer(Default::default(), Default::default())
-    } else if image.has_partition(id.topic_id, partition) {
-        return Err(invalid("The partition has been restored meanwhile. Run the command again."));
-    } else {
+    if copies {
+        if image.has_partition(id.topic_id, partition) {
+            return Err(invalid("The partition has been restored meanwhile. Run the command again."));
+        }
         // All copies for one cluster get the same number, so that a late request cannot make the pointer look outdated.
         let own = Some(image.instance_id.clone());
         let is_copy = std::mem::replace(&mut candidate.manifest.restored_by, own.clone()) == own;
-        let sequence = if is_copy { listing.max_sequence() } else { listing.next_sequence(0) };
-        candidate.copy(&admin.client, id, sequence).await?
-    };
-    let missing = candidate.missing;
-    let manifest = candidate.manifest;
-    let topic = SavedTopic {
-        name: manifest.topic,
-        id: topic_id.to_owned(),
-        partitions: manifest.partitions,
-        replication_factor: DEFAULT_REPLICATION_FACTOR,
-        configs: manifest.configs,
-    };
-    Ok(StoredPartition {
-        pointer,
-        leader_epoch: manifest.leader_epoch,
-        topic: Some(topic),
-        inherited: manifest.inherited,
-        problem: (missing > 0).then(|| format!("{missing} objects are missing; run `corelog remote verify`")),
-    })
+        let sequence = if is_copy { listing.max_sequence } else { empty.sequence };
+        pointer = candidate.copy(&admin.client, &catalog, id, sequence).await?;
+    }
+    if candidate.missing > 0 {
+        problems.push(format!("{} objects of {source} are missing; run `corelog remote verify`", candidate.missing));
+    }
+    problems.extend(describe_lost_state(&catalog, id, &candidate).await?);
+    Ok(StoredPartition { problems, ..StoredPartition::of(id, source, pointer, candidate.manifest) })
 }
 
-/// Returns the number of offsets from `start` on that `policy` deletes now (TS12). `objects` are the first parts of
-/// a log of `log_bytes`.
-fn count_expired(
+/// Describes the fault of the log state from which the restored partition must resume (TS16), if it has one.
+async fn describe_lost_state(
+    catalog: &Catalog,
+    id: PartitionId,
+    found: &Candidate,
+) -> Result<Option<String>, ApiError> {
+    let Some(object) = found.newest.as_ref().filter(|_| found.manifest.start < found.manifest.end) else {
+        return Ok(None);
+    };
+    let mut problem = None;
+    // A response can be damaged.
+    for _ in 0..2 {
+        match catalog.state(id, object, found.manifest.end_epoch).await {
+            Ok(_) => return Ok(None),
+            Err(error) if error.kind.is_object_lost() => problem = Some(error),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(problem.map(|error| format!("{error}; the partition has no leader until you put that object back")))
+}
+
+impl StoredPartition {
+    /// Describes the partition `id`, whose manifest has the name `source`.
+    fn of(id: PartitionId, source: String, pointer: RemotePointer, manifest: Manifest) -> StoredPartition {
+        let topic = SavedTopic {
+            name: manifest.topic,
+            id: id.topic_id.to_string(),
+            partitions: manifest.partitions,
+            replication_factor: DEFAULT_REPLICATION_FACTOR,
+            configs: manifest.configs,
+        };
+        StoredPartition {
+            pointer,
+            leader_epoch: manifest.leader_epoch,
+            topic: Some(topic),
+            inherited: manifest.inherited,
+            source,
+            problems: Vec::new(),
+        }
+    }
+}
+
+/// Returns the number of offsets from `start` on that `policy` deletes now (TS12). The objects of `manifest` are the
+/// first parts of a log of `log_bytes`.
+async fn count_expired(
     admin: &RemoteAdmin,
+    id: PartitionId,
+    manifest: &Manifest,
     policy: RetentionPolicy,
-    objects: &[ObjectSummary],
     start: i64,
     mut log_bytes: u64,
-) -> u64 {
+) -> Result<u64, ApiError> {
     let now_ms = admin.core.io().wall_clock_ms();
+    let catalog = admin.catalog();
     let mut end = start;
-    for object in objects {
-        log_bytes = log_bytes.max(object.bytes);
-        if object.end > start && !policy.limits().allows_deleting(&as_unit(*object), log_bytes, Some(now_ms)) {
-            break;
+    let mut expires = |object: &Entry| {
+        let unit = as_unit(object.summary());
+        let is_expired = object.to <= start || policy.limits().allows_deleting(&unit, log_bytes, Some(now_ms));
+        if is_expired {
+            log_bytes = log_bytes.saturating_sub(object.bytes);
+            end = end.max(object.to);
         }
-        log_bytes -= object.bytes;
-        end = end.max(object.end);
+        is_expired
+    };
+    'counted: {
+        for page in &manifest.pages {
+            if !catalog.page(id, page).await?.iter().all(&mut expires) {
+                break 'counted;
+            }
+        }
+        manifest.objects.iter().all(&mut expires);
     }
-    end.abs_diff(start)
+    Ok(end.abs_diff(start))
 }
 
 async fn count_stored(
@@ -511,11 +578,11 @@ async fn count_stored(
     partition: i32,
     policy: RetentionPolicy,
 ) -> Result<u64, ApiError> {
-    let listing = Listing::load(&admin.client, PartitionId { topic_id: parse_id(topic_id)?, partition }).await?;
-    let Some(candidate) = listing.newest(&admin.client, &admin.catalog()).await? else { return Ok(0) };
-    let objects: Vec<_> = candidate.objects().map(Entry::summary).collect();
-    let bytes = objects.iter().map(|object| object.bytes).fold(0, u64::saturating_add);
-    Ok(count_expired(admin, policy, &objects, candidate.manifest.start, bytes))
+    let id = PartitionId { topic_id: parse_id(topic_id)?, partition };
+    let listing = Listing::load(&admin.client, id, None).await?;
+    let (Some(candidate), _) = listing.newest(&admin.client, &admin.catalog()).await? else { return Ok(0) };
+    let pointer = candidate.pointer(RoundId::default(), Default::default());
+    count_expired(admin, id, &candidate.manifest, policy, pointer.start, pointer.bytes).await
 }
 
 /// Describes the effect of resuming a partition's retention. `local_only_bytes` is the size of its other records.
@@ -529,15 +596,9 @@ pub(super) async fn plan_resumption(
     let (id, pointer) = admin.find(topic, partition)?;
     let broker = image.broker_values(&admin.core.config().settings);
     let retention = RetentionPolicy::resolve(&image.topics[&id.topic_id].configs, &broker);
-    let catalog = admin.catalog();
-    let manifest = catalog.manifest(id, &pointer).await?;
-    let mut objects = Vec::new();
-    for page in &manifest.pages {
-        objects.extend(catalog.page(id, page).await?.iter().map(Entry::summary));
-    }
-    objects.extend(manifest.objects.iter().map(Entry::summary));
+    let manifest = admin.catalog().manifest(id, &pointer).await?;
     let bytes = pointer.bytes.saturating_add(local_only_bytes);
-    Ok(Resumption { retention, expired: count_expired(admin, retention, &objects, pointer.start, bytes) })
+    Ok(Resumption { retention, expired: count_expired(admin, id, &manifest, retention, pointer.start, bytes).await? })
 }
 
 pub(super) async fn resume_retention(admin: &RemoteAdmin, topic: &str, partitions: &[i32]) -> Result<(), ApiError> {
@@ -552,35 +613,56 @@ pub(super) async fn resume_retention(admin: &RemoteAdmin, topic: &str, partition
 /// the offset of metadata that has the topic.
 async fn create_topic(
     admin: &RemoteAdmin,
+    caller: &dyn Caller,
     saved: SavedTopic,
     pointers: BTreeMap<i32, (RemotePointer, i32)>,
 ) -> Result<(usize, i64), ApiError> {
+    saved.validate().map_err(|reason| invalid(format!("The topic is not valid: {reason}.")))?;
+    let id = parse_id(&saved.id)?;
     admin.check_owner().await?;
     let image = admin.image();
+    if image.topics.contains_key(&id) {
+        caller.authorize(Operation::Alter, ResourceType::Topic, &saved.name)?;
+    } else if !caller.may_create_topics() {
+        caller.authorize(Operation::Create, ResourceType::Topic, &saved.name)?;
+    }
     let brokers = image.brokers.keys().filter(|id| !image.operations.is_drained(**id)).count();
     let replicas = saved.replication_factor.min(brokers.max(1));
+    let describe = |(name, value)| format!("restore the config {name}={value} of the topic {}", saved.name);
+    let configs: Vec<String> = saved.configs.iter().map(describe).collect();
+    let result = admin.submit(topic_request(id, saved, replicas, pointers)).await;
+    let code = result.as_ref().map_or_else(|error| error.error.code(), |()| 0);
+    caller.audit(configs.into_iter().map(|config| (config, code)).collect());
+    result.map(|()| (replicas, admin.image().offset))
+}
+
+/// Returns the request that creates the valid topic `saved`, with at most its number of replicas.
+fn topic_request(
+    id: Uuid,
+    saved: SavedTopic,
+    replicas: usize,
+    pointers: BTreeMap<i32, (RemotePointer, i32)>,
+) -> ControllerRequest {
     let topic = NewTopic {
         name: saved.name,
-        partitions: i32::try_from(saved.partitions).map_err(|_| invalid("The partition count is too large."))?,
+        partitions: saved.partitions as i32,
         replication_factor: replicas as i16,
         assignments: Vec::new(),
         configs: saved.configs.into_iter().map(|(name, value)| (name, Some(value))).collect(),
     };
-    let id = parse_id(&saved.id)?;
-    admin.submit(ControllerRequest::RestoreRemote(RemoteRestore::Topic { id, topic, pointers })).await?;
-    Ok((replicas, admin.image().offset))
+    ControllerRequest::RestoreRemote(RemoteRestore::Topic { id, topic, pointers })
 }
 
 /// Restores the ACLs only once, so that a repetition cannot undo a revocation.
-async fn finish(admin: &RemoteAdmin, instance_id: &str, is_complete: bool) -> Result<(), ApiError> {
-    let progress = progress(admin).await?;
-    if progress.source() != Some(instance_id) {
-        return Err(invalid("No restore of that cluster has begun. Run the command again."));
-    }
-    if !progress.has(Milestone::Acls) {
-        let saved = metadata(admin, instance_id).await?.unwrap_or_default().1.contents;
-        restore_records(admin, &acls(&saved)?).await?;
+async fn finish(admin: &RemoteAdmin, caller: &dyn Caller, step: FinishStep) -> Result<SettingsOutcome, ApiError> {
+    let progress = progress_of(admin, &step.instance_id).await?;
+    let outcome = settings::restore(admin, caller, &progress, step.acls).await?;
+    let has_acls = step.has_other_acls && outcome.failure.is_none();
+    if (has_acls || step.skips_failures) && !progress.has(Milestone::Acls) {
         record(admin, Milestone::Acls).await?;
     }
-    if is_complete { record(admin, Milestone::Finished).await } else { Ok(()) }
+    if has_acls && step.is_complete || step.skips_failures {
+        record(admin, Milestone::Finished).await?;
+    }
+    Ok(outcome)
 }

@@ -4,7 +4,6 @@
 //! or a later commit does not name it (TS13). No later commit can name it then, so even a deposed leader's deletions
 //! are safe, and no clock is involved.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,6 +23,7 @@ use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
 use crate::metadata::remote::RemotePointer;
 use crate::remote::backup::{Dated, Position};
+use crate::remote::listing::{Listing, NameLookup};
 use crate::remote::manifest::{Entry, FORMAT_VERSION, Manifest};
 use crate::remote::memory::MemoryPool;
 use crate::remote::names::{self, RoundId};
@@ -146,7 +146,7 @@ impl Leadership {
             if object.to > pointer.start && !retention.allows_deleting(&as_unit(object.summary()), left, now_ms) {
                 break;
             }
-            (left, start) = (left - object.bytes, object.to);
+            (left, start) = (left.saturating_sub(object.bytes), object.to);
             yield_budget.spend(1).await;
         }
         let current = self.remote.pointer(self.id);
@@ -296,7 +296,7 @@ impl Leadership {
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };
             log.borrow().covered_end_offset(offsets.clone(), &chunks).ok_or_else(corrupt)?;
             let chunks = if chunks.is_empty() { vec![log.borrow().gap_batch(offsets.end)] } else { chunks };
-            writer.append(&mut object, &chunks);
+            writer.append(&mut object, &chunks)?;
         }
         writer.end_part(&mut object).await?;
         let aborted = reader::aborted_transactions(io, log, opened, from, object.end()).await;
@@ -311,7 +311,8 @@ impl Leadership {
             aborted.retain(|it| it.last_offset < object.end());
         }
         let state = state?;
-        Ok((writer.end_object(object, aborted, &state, received_s).await?, state))
+        let end_epoch = log.borrow().leader_epochs().epoch_of(object.end() - 1).ok_or(RoundError::Obsolete)?;
+        Ok((writer.end_object(object, aborted, &state, end_epoch, received_s).await?, state))
     }
 
     /// Deletes the partition's objects that no commit can name any more (TS13). Freezes the partition instead if the
@@ -322,10 +323,7 @@ impl Leadership {
     pub(super) async fn sweep(&self, on_current: impl FnOnce(bool)) -> Result<(), RoundError> {
         let (id, remote, pointer) = (self.id, &self.remote, self.remote.pointer(self.id));
         remote.check_owner().await?;
-        let mut listed = remote.client.list_all(&names::partition_directory(id)).await?;
-        let parsed = || listed.iter().filter_map(|name| names::parse(name));
-        let newest_manifest = parsed().filter(|(_, is_manifest)| *is_manifest).map(|(sequence, _)| sequence).max();
-        let has_undecided = parsed().any(|(sequence, _)| sequence > pointer.sequence);
+        let listing = Listing::load(&remote.client, id, Some(pointer.sequence + 1)).await?;
         let is_next_committed = match remote.catalog.manifest(id, &pointer).await {
             // Only a later commit deletes a manifest, or lets this log be evicted beyond the remote end.
             Err(error) if error.kind == StoreErrorKind::NotFound => remote.check_owner().await.map(|()| true)?,
@@ -337,20 +335,32 @@ impl Leadership {
             }
         };
         // Otherwise, a manifest with the next number is that of an abandoned round.
-        if newest_manifest > Some(pointer.sequence + u64::from(!is_next_committed)) {
+        if listing.newest_manifest() > Some(pointer.sequence + u64::from(!is_next_committed)) {
             return self.freeze(&pointer).await;
         }
         let manifest = remote.catalog.manifest(id, &pointer).await?;
-        on_current(has_undecided || pointer.has_records() && manifest.start < pointer.start);
-        let mut named: BTreeSet<String> = manifest.entries().flat_map(|entry| entry.names(id)).collect();
-        named.extend(manifest_name(id, &pointer));
-        for page in &manifest.pages {
-            named.extend(remote.catalog.page(id, page).await?.iter().flat_map(|object| object.names(id)));
-        }
+        on_current(listing.has_sequence || pointer.has_records() && manifest.start < pointer.start);
+        let own_name = manifest_name(id, &pointer);
+        let mut lookup = NameLookup::new(&remote.catalog, id, &manifest);
         let decided = pointer.sequence + u64::from(planted!(SweepsNextCommit));
         let is_decided = |name: &str| names::parse(name).is_some_and(|(sequence, _)| sequence <= decided);
-        listed.retain(|name| is_decided(name) && !named.contains(name));
-        self.delete(listed).await
+        let mut result = Ok(());
+        let mut listed = listing.names_after(&remote.client, None).await?;
+        loop {
+            let last = listed.last().cloned();
+            let mut unnamed = Vec::new();
+            for name in listed {
+                if is_decided(&name) && own_name.as_ref() != Some(&name) && !lookup.contains(&name).await? {
+                    unnamed.push(name);
+                }
+            }
+            match self.delete(unnamed).await {
+                Err(RoundError::Obsolete) => return Err(RoundError::Obsolete),
+                deleted => result = result.and(deleted),
+            }
+            let Some(last) = last else { return result };
+            listed = listing.names_after(&remote.client, Some(&last)).await?;
+        }
     }
 
     async fn freeze(&self, pointer: &RemotePointer) -> Result<(), RoundError> {

@@ -24,7 +24,7 @@ use crate::log::PartitionId;
 use crate::remote::backoff::Backoff;
 use crate::remote::client::LaneLimits;
 use crate::remote::memory::MemoryPool;
-use crate::remote::writer::RoundError;
+use crate::remote::writer::{MAX_DROPPED_NAMES, RoundError};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
 use crate::shard::partition::Partition;
@@ -166,7 +166,7 @@ impl Uploader {
                     // A receive time of 0 is unknown.
                     oldest_s = if segment.received_s == 0 { oldest_s } else { oldest_s.min(segment.received_s) };
                 }
-                bytes += self.remote.pointer(id).bytes;
+                bytes = u64::saturating_add(bytes, self.remote.pointer(id).bytes);
                 self.check(leadership, interval, now_ms);
             }
             let (mut schedules, stats) = (self.schedules.take(), &io.stats().remote);
@@ -454,7 +454,7 @@ impl Uploader {
         };
         let result = round.await;
         self.update(id, |schedule| {
-            if result.is_err() || needs_commit {
+            if needs_commit || !result.as_ref().is_ok_and(|dropped| dropped.len() < MAX_DROPPED_NAMES) {
                 schedule.next_sweep = self.context.io.now();
             }
             schedule.needs_commit &= result.is_err();

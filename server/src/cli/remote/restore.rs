@@ -13,7 +13,7 @@ use crate::admin::units::count;
 use crate::admin::{AdminClient, Target};
 use crate::cli::args::{ClientArgs, ConfirmArgs, ask};
 use crate::cli::outcome::{Failure, with_period};
-use crate::cli::output::{progress, table, timestamp};
+use crate::cli::output::{escape, progress, table, timestamp};
 
 /// The new cluster, and the bar that shows the current phase.
 struct Connection {
@@ -58,16 +58,21 @@ pub(super) fn run(
     }
     client.say(&render_preview(&preview));
     let typed = confirm.unwrap_or_else(|| ask("Type the old cluster's id to continue:"));
-    let id = &preview.cluster_id;
+    let id = escape(&preview.cluster_id);
     if typed.is_empty() {
+        // Unlike the cluster id, the instance id is safe to paste into a shell.
+        let id = &preview.instance_id;
         return Err(Failure::usage(format!("Nothing was changed. To restore the cluster, add --confirm={id}")));
     }
     if !preview.is_confirmed_by(&typed) {
-        return Err(
-            format!("You confirmed with \"{typed}\", but the old cluster's id is {id}; nothing was changed").into()
-        );
+        return Err(format!(
+            "You confirmed with \"{typed}\", but the old cluster's id is {id} and the fingerprint is {}; nothing \
+                 was changed",
+            preview.fingerprint
+        )
+        .into());
     }
-    let report = block_on(procedure::restore(&mut connection, &preview.instance_id, skips_failures));
+    let report = block_on(procedure::restore(&mut connection, &preview, skips_failures));
     connection.clear_progress();
     let report = report.map_err(|error| format!("{} Run the command again to continue", with_period(&error)))?;
     client.print(&report, render_report);
@@ -76,13 +81,14 @@ pub(super) fn run(
 
 fn render_preview(preview: &Preview) -> String {
     let Preview { cluster_id, instance_id, groups, settings, acls, .. } = preview;
-    let cluster = match cluster_id == instance_id {
+    let cluster_id = escape(cluster_id);
+    let cluster = match cluster_id == *instance_id {
         true => format!("Cluster {cluster_id}"),
         false => format!("Cluster {cluster_id} (instance id {instance_id})"),
     };
     let mut lines = vec![match preview.backup_time_ms {
         Some(ms) => format!("{cluster} last changed its backup at {}.", timestamp(ms)),
-        None => format!("{cluster} has no backup, so only its tiered topics can be restored."),
+        None => format!("{cluster} has no valid backup, so only its tiered topics can be restored."),
     }];
     if !preview.topics.is_empty() {
         let rows = preview.topics.iter().map(|topic| {
@@ -102,19 +108,29 @@ fn render_preview(preview: &Preview) -> String {
         let configs: Vec<_> = topic.added_configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
         lines.push(format!(
             "Topic {} gets {}, because it could inherit a shorter retention here than in the old cluster.",
-            topic.name,
+            escape(&topic.name),
             configs.join(" and ")
         ));
     }
-    lines.extend_from_slice(&preview.problems);
+    let topic_configs = preview.topics.iter().flat_map(|topic| {
+        topic.configs.iter().map(|(name, value)| format!("topic config {name}={value} of {}", topic.name))
+    });
+    let listed: Vec<_> = topic_configs.chain(settings.iter().chain(acls).cloned()).collect();
+    if !listed.is_empty() {
+        lines.push("Check these settings. Everyone who can write to the store could have changed them:".to_owned());
+        lines.extend(listed.iter().map(|setting| format!("  {}", escape(setting))));
+        lines.push(String::new());
+    }
+    lines.extend(preview.problems.iter().map(|problem| escape(problem)));
     lines.push(format!(
         "The restore brings back the offsets of {}, {} and {}.\n\
          Records that were not uploaded and the positions of share groups are lost, and topics without tiered storage\n\
          return empty. No restored record expires until you resume the retention. If the old cluster still runs, it can\n\
-         no longer use the store.",
+         no longer use the store. The fingerprint of these topics and settings is {}.",
         count(groups, "group"),
-        count(settings, "setting"),
-        count(acls, "ACL")
+        count(settings.len(), "setting"),
+        count(acls.len(), "ACL"),
+        preview.fingerprint
     ));
     lines.join("\n")
 }
@@ -132,7 +148,7 @@ fn render_report(report: &Report) -> String {
             count(paused_topics, "topic")
         ));
     }
-    lines.extend(report.problems.iter().chain(&report.failures).map(|text| with_period(text)));
+    lines.extend(report.problems.iter().chain(&report.failures).map(|text| escape(&with_period(text))));
     if !report.is_finished {
         lines.push(
             "The restore is not finished, so this cluster writes no backups. Remove the causes and run the command\n\

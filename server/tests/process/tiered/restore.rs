@@ -12,7 +12,7 @@ use crate::cli::{Cli, Ran};
 use crate::cluster::Cluster;
 
 impl Tiered {
-    fn without_topic(name: u8, flags: &[&str]) -> (Tiered, Cli) {
+    pub(super) fn without_topic(name: u8, flags: &[&str]) -> (Tiered, Cli) {
         let cluster = Cluster::new(name, &[]);
         let mut tiered = Tiered { store: cluster.folders[3].path("store"), cluster, nodes: 1 };
         fs::create_dir(&tiered.store).expect("the folder is writable");
@@ -22,7 +22,7 @@ impl Tiered {
     }
 
     /// Creates a tiered topic with nine records, and waits until they are uploaded and the topic is in a backup.
-    fn fill(&self, topic: &str, flags: &str) {
+    pub(super) fn fill(&self, topic: &str, flags: &str) {
         let cli = self.cluster.cli(0);
         cli.ok(&format!("topic create {topic} -c remote.storage.enable=true -c segment.ms=100 {flags}"));
         cli.run_with_input(&format!("topic produce {topic}"), "x\n".repeat(9).as_bytes()).expect_status(0);
@@ -35,7 +35,7 @@ impl Tiered {
     }
 
     /// Replaces the node by an empty one, and returns the command that restores it.
-    fn lose(&mut self, flags: &[&str]) -> String {
+    pub(super) fn lose(&mut self, flags: &[&str]) -> String {
         let id = fs::read_to_string(&self.objects("owner/")[0]).expect("a marker holds the instance id");
         self.cluster.lose_disk(0);
         self.start_with(flags);
@@ -43,7 +43,7 @@ impl Tiered {
     }
 }
 
-fn count(cli: &Cli, topic: &str) -> usize {
+pub(super) fn count(cli: &Cli, topic: &str) -> usize {
     await_some("the records", || Some(cli.run(&format!("topic consume {topic}"))).filter(|ran| ran.status == 0))
         .stdout
         .lines()
@@ -143,7 +143,9 @@ fn a_skipped_topic_is_no_reason_to_delete_its_successor() {
     cli.ok("topic create t");
     cli.run(&format!("{restore} --skip-failed")).expect_status(3);
     await_some("the first backup", || {
-        let directories = BTreeSet::from_iter(tiered.objects("/metadata/").iter().map(|it| it.with_file_name("")));
+        // A file has a suffix with `#` until it is complete.
+        let complete = tiered.objects("/metadata/").into_iter().filter(|it| !it.to_string_lossy().contains('#'));
+        let directories = BTreeSet::from_iter(complete.map(|it| it.with_file_name("")));
         (directories.len() == 2).then_some(())
     });
     let output = cli.run(&tiered.lose(&[])).expect_status(3).stdout;

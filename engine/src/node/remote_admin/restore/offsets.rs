@@ -10,20 +10,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::super::{RemoteAdmin, stopping};
+use super::super::{Caller, RemoteAdmin, invalid, stopping};
 use super::{check_cluster_id, image_at};
 use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::{CoordinatorKind, Reply, Request};
 use crate::io::YieldBudget;
 use crate::metadata::MetadataImage;
+use crate::metadata::acls::{Operation, ResourceType};
 use crate::metadata::image::Topic;
 use crate::node::coordinators;
 use crate::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::remote::backup::{self, BrokerDefaults, SavedOffset, SavedOffsets};
+use crate::remote::backup::{self, BrokerDefaults, MAX_OFFSETS_RETENTION_MS, SavedOffset, SavedOffsets};
+use crate::remote::client::MAX_PARSED_BYTES;
 use crate::remote::manifest::seal;
+use crate::remote::settings::shorten;
+use crate::remote::validation::parse_json;
 
 const MAX_UNITS_PER_STEP: usize = 256;
 /// How long a step that has achieved nothing waits before it responds.
@@ -53,31 +57,52 @@ pub(super) struct OffsetsOutcome {
     pub restored: BTreeSet<String>,
     /// The groups that the coordinator has permanently refused, each with the reason.
     pub refused: Vec<(String, String)>,
+    /// Names the backups that are not valid, or that have invalid offsets.
+    pub problems: Vec<String>,
     /// The broker for the next step, and a group that waits for it. `None` if no offsets are left.
     pub next: Option<(i32, String)>,
 }
 
-pub(super) async fn read(admin: &RemoteAdmin, instance_id: &str, partition: i32) -> Result<SavedOffsets, ApiError> {
+/// Returns the saved offsets of a coordinator partition, and descriptions of those that are not valid.
+pub(super) async fn read(
+    admin: &RemoteAdmin,
+    instance_id: &str,
+    partition: i32,
+) -> Result<(SavedOffsets, Vec<String>), ApiError> {
     check_cluster_id(admin, instance_id)?;
     let directory = format!("{}/{partition}", backup::offsets_directory(instance_id));
-    Ok(backup::read(&admin.client, &directory).await?.unwrap_or_default().1.contents)
+    let mut found = backup::read(&admin.client, &directory).await?;
+    if found.is_lost() {
+        return Err(invalid(found.problems.swap_remove(0)));
+    }
+    let problems = std::mem::take(&mut found.problems);
+    Ok((found.into_contents().unwrap_or_default(), problems))
 }
 
-async fn finished_units(admin: &RemoteAdmin, directory: &str) -> Result<BTreeSet<Unit>, ApiError> {
-    let mut units = BTreeSet::new();
+/// Removes the units that the objects in `directory` list as finished.
+async fn remove_finished(admin: &RemoteAdmin, directory: &str, saved: &mut SavedOffsets) -> Result<(), ApiError> {
+    let max_bytes = admin.client.max_parsed_bytes();
     for name in admin.client.list_all(directory).await? {
-        match admin.client.get_sealed::<Vec<Unit>>(&name).await {
-            Ok(finished) => units.extend(finished),
+        let parse = move |json: &[u8]| parse_json::<Vec<Unit>>(json, max_bytes);
+        let finished = match admin.client.get_sealed(&name, MAX_PARSED_BYTES, parse).await {
+            Ok(finished) => finished,
             // The write was interrupted, and so was its step.
-            Err(error) if error.kind.is_object_lost() => {}
+            Err(error) if error.kind.is_object_lost() => continue,
             Err(error) => return Err(error.into()),
+        };
+        for (group, topic_id) in finished {
+            saved.get_mut(&group).and_then(|topics| topics.remove(&topic_id));
         }
     }
-    Ok(units)
+    Ok(())
 }
 
 /// Lowers each offset to the end of the restored records. Later offsets are assigned again, to other records.
-fn commit_of(image: &MetadataImage, topic: &Topic, offsets: &[SavedOffset]) -> OffsetCommitRequestTopic<'static> {
+pub(super) fn commit_of(
+    image: &MetadataImage,
+    topic: &Topic,
+    offsets: &[SavedOffset],
+) -> OffsetCommitRequestTopic<'static> {
     let existing = offsets.iter().filter(|saved| image.has_partition(topic.id, saved.partition));
     let partitions = existing.map(|saved| OffsetCommitRequestPartition {
         partition_index: saved.partition,
@@ -111,28 +136,38 @@ fn refusal(code: i16) -> Option<&'static str> {
 }
 
 /// Commits offsets of the groups that this broker coordinates, and names a broker that has more to do.
-pub(super) async fn restore(admin: &RemoteAdmin, step: OffsetsStep) -> Result<OffsetsOutcome, ApiError> {
+pub(super) async fn restore(
+    admin: &RemoteAdmin,
+    caller: &dyn Caller,
+    step: OffsetsStep,
+) -> Result<OffsetsOutcome, ApiError> {
     let core = &admin.core;
     let own = core.config().node_id;
-    let saved = read(admin, &step.instance_id, step.partition).await?;
+    let (mut saved, problems) = read(admin, &step.instance_id, step.partition).await?;
     let directory = backup::restored_offsets_directory(&admin.image().instance_id, step.partition);
-    let finished = finished_units(admin, &directory).await?;
+    remove_finished(admin, &directory, &mut saved).await?;
     if !saved.is_empty() {
         // After a failure, the groups have no coordinator, and so wait for a later step.
         coordinators::ensure_topic(core, CoordinatorKind::Group).await.map_err(|_| stopping())?.ok();
     }
     let image = image_at(admin, step.metadata_offset).await?;
     let own_retention_ms = BrokerDefaults::of(&image, &core.config().settings).offsets_retention_ms;
-    let retention_time_ms = if step.retention_ms > own_retention_ms { step.retention_ms } else { -1 };
+    let old_retention_ms = step.retention_ms.min(MAX_OFFSETS_RETENTION_MS);
+    let retention_time_ms = if old_retention_ms > own_retention_ms { old_retention_ms } else { -1 };
     let yield_budget = YieldBudget::new(core.io());
-    let mut outcome = OffsetsOutcome::default();
+    let mut outcome = OffsetsOutcome { problems, ..OffsetsOutcome::default() };
     let mut sent = Vec::new();
     for (group, topics) in saved.iter().filter(|(group, _)| !step.skipped_groups.contains(*group)) {
+        yield_budget.spend(1).await;
         for (topic_id, offsets) in topics.iter().filter(|(id, _)| !step.skipped_topics.contains(*id)) {
             yield_budget.spend(1).await;
-            let unit = (group.clone(), topic_id.clone());
-            let topic = topic_id.parse().ok().and_then(|id: Uuid| image.topics.get(&id));
-            let Some(topic) = topic.filter(|_| !finished.contains(&unit)) else { continue };
+            let Some(topic) = topic_id.parse().ok().and_then(|id: Uuid| image.topics.get(&id)) else { continue };
+            let allowed = caller.authorize(Operation::Read, ResourceType::Group, group);
+            if allowed.and_then(|()| caller.authorize(Operation::Read, ResourceType::Topic, &topic.name)).is_err() {
+                let reason = format!("you need Read on the group and on the topic {}", topic.name);
+                outcome.refused.push((group.clone(), reason));
+                break;
+            }
             match coordinators::partition(core, CoordinatorKind::Group, group) {
                 Ok(id) if sent.len() < MAX_UNITS_PER_STEP => {
                     let commit = OffsetCommitRequest {
@@ -142,11 +177,12 @@ pub(super) async fn restore(admin: &RemoteAdmin, step: OffsetsStep) -> Result<Of
                         ..Default::default()
                     };
                     let request = Request::Group(GroupRequest::RestoreOffsets(commit));
-                    sent.push((unit, coordinators::send_to_partition(core, id, request)));
+                    sent.push(((group.clone(), topic_id.clone()), coordinators::send_to_partition(core, id, request)));
                 }
                 _ => {
                     let coordinator = coordinators::leader(&image, CoordinatorKind::Group, group);
-                    outcome.next = Some((coordinator.unwrap_or(own), unit.0));
+                    outcome.next = Some((coordinator.unwrap_or(own), shorten(group).to_owned()));
+                    break;
                 }
             }
         }

@@ -2,21 +2,33 @@
 //!
 //! A failure that concerns one topic or group is reported, and the rest continues. The restore then stays unfinished,
 //! and a repetition does only the work that is left.
+//!
+//! Invariant: a restore creates only the topics, configs, quotas and ACLs that its [`Preview`] lists (TS30).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
 
 use super::offsets::{OffsetsOutcome, OffsetsStep, RETRY_DELAY};
-use super::{Backup, Configs, RestoreStep, StoredPartition, StoredPartitions};
+use super::settings::{SettingsOutcome, cluster_configs};
+use super::{Backup, Configs, FinishStep, RestoreStep, StoredPartition, StoredPartitions};
 use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use crate::metadata::MetadataRecord;
+use crate::metadata::acls::{Permission, ResourceType};
 use crate::metadata::configs::topic_configs;
 use crate::metadata::remote::RemotePointer;
 use crate::node::remote_admin::RemoteRequest;
-use crate::remote::backup::{Dated, Position, SavedTopic};
+use crate::remote::backup::{Dated, Position, SavedTopic, time_of};
+use crate::remote::names::TOPICS;
 use crate::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
+use crate::remote::settings::{SavedSetting, describe, shorten};
 
+/// The size after which a step takes no further settings.
+const SETTINGS_STEP_BYTES: usize = 64 << 10;
+/// The number of bytes of the digest in [`Preview::fingerprint`].
+const FINGERPRINT_BYTES: usize = 16;
 /// The steps without progress after which a restore stops waiting for a group coordinator: about a minute.
 const MAX_IDLE_STEPS: u128 = 60_000 / RETRY_DELAY.as_millis();
 /// The number of times that the brokers are asked to save the restored offsets.
@@ -48,12 +60,33 @@ pub struct Preview {
     pub topics: Vec<TopicPreview>,
     /// The number of groups that have offsets in the backup.
     pub groups: usize,
-    /// The number of cluster-wide configs, group configs and quotas that are still to be restored.
-    pub settings: usize,
-    /// The number of ACLs that are still to be restored.
-    pub acls: usize,
+    /// Describes each cluster-wide config, group config and quota that is still to be restored.
+    pub settings: Vec<String>,
+    /// Describes each ACL that is still to be restored.
+    pub acls: Vec<String>,
+    /// A digest of the cluster, the topics with their configs, the settings and the ACLs.
+    pub fingerprint: String,
     /// Descriptions of the data that cannot be restored as things are.
     pub problems: Vec<String>,
+    #[serde(skip)]
+    confirmed: Confirmed,
+}
+
+/// The changes that a [`Preview`] describes.
+#[derive(Debug, Serialize)]
+struct Confirmed {
+    /// The topics by id, with their added configs.
+    topics: BTreeMap<String, SavedTopic>,
+    settings: Vec<SavedSetting>,
+    /// The shortest retention that a topic can inherit once the settings are restored.
+    #[serde(skip)]
+    inherited: RetentionPolicy,
+    /// The name of the backup that has the settings.
+    #[serde(skip)]
+    source: String,
+    /// True if the settings are unknown, because no backup is valid.
+    #[serde(skip)]
+    is_lost: bool,
 }
 
 /// A topic that a restore would bring back.
@@ -71,6 +104,8 @@ pub struct TopicPreview {
     pub retention: RetentionPolicy,
     /// The number of offsets that this retention would delete now.
     pub expired: u64,
+    /// All configs that the topic gets.
+    pub configs: BTreeMap<String, String>,
     /// The configs that the restore sets, because the topic would otherwise inherit a shorter retention than before.
     pub added_configs: BTreeMap<String, String>,
 }
@@ -93,19 +128,21 @@ pub struct Report {
 }
 
 impl Preview {
-    /// Returns true if `typed` names the old cluster.
+    /// Returns true if `typed` names the old cluster, or is the fingerprint.
     pub fn is_confirmed_by(&self, typed: &str) -> bool {
-        typed == self.cluster_id || typed == self.instance_id
+        typed == self.cluster_id || typed == self.instance_id || typed == self.fingerprint
     }
 }
 
 /// A topic that is still to be restored.
-struct TopicPlan {
-    topic: SavedTopic,
+pub(super) struct TopicPlan {
+    pub topic: SavedTopic,
+    /// The name of the object with the newest description of the topic.
+    source: String,
     /// The position of the newest description of the topic.
     position: Position,
     /// By partition index, the pointer and the leader epoch in which its manifest was written.
-    pointers: BTreeMap<i32, (RemotePointer, i32)>,
+    pub pointers: BTreeMap<i32, (RemotePointer, i32)>,
     retention: RetentionPolicy,
     added_configs: Configs,
     problems: Vec<String>,
@@ -134,14 +171,30 @@ fn not_restored(name: &str, reason: &str) -> String {
     format!("Topic {name} is not restored: {}.", reason.trim_end_matches('.'))
 }
 
+/// Describes the failure of a restore that has found no valid backup.
+const BACKUP_IS_LOST: &str = "No backup of the metadata is valid, so the configs, quotas and ACLs and the topics \
+    without uploaded records are not restored. Put a backup back, or restore with the release and the --memory of the \
+    old cluster.";
+
 /// Describes the restore, and changes nothing.
 ///
 /// # Errors
 /// A message for the operator if the cluster or the store is unavailable, or if the store has no other cluster.
 pub async fn preview(brokers: &mut impl Brokers) -> Result<Preview, String> {
     let backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
-    let plan = plan(brokers, &backup, RestoreStep::Inspect).await?;
-    let mut problems: Vec<String> = plan.problems.into_iter().chain(plan.failures.into_values()).collect();
+    let records: Vec<_> = backup.settings.iter().filter_map(|setting| setting.record().ok()).collect();
+    let inherited = shortest_inherited(brokers, &backup, cluster_configs(&records)).await;
+    let plan = plan(brokers, &backup, inherited, RestoreStep::Inspect).await?;
+    let confirmed = Confirmed {
+        topics: plan.topics.iter().map(|planned| (planned.topic.id.clone(), planned.topic.clone())).collect(),
+        settings: backup.settings.clone(),
+        inherited,
+        source: backup.name.clone().unwrap_or_default(),
+        is_lost: backup.is_lost,
+    };
+    let mut problems = backup.problems.clone();
+    problems.extend(backup.is_lost.then(|| BACKUP_IS_LOST.to_owned()));
+    problems.extend(plan.problems.into_iter().chain(plan.failures.into_values()));
     let mut topics = Vec::new();
     let total = plan.topics.len();
     for (done, planned) in plan.topics.into_iter().enumerate() {
@@ -154,13 +207,14 @@ pub async fn preview(brokers: &mut impl Brokers) -> Result<Preview, String> {
             bytes: 0,
             retention,
             expired: 0,
+            configs: topic.configs,
             added_configs,
         };
         for (index, (pointer, _)) in planned.pointers.into_iter().filter(|(_, (pointer, _))| pointer.has_records()) {
             preview.records = preview.records.saturating_add(pointer.end.abs_diff(pointer.start));
             preview.bytes = preview.bytes.saturating_add(pointer.bytes);
             let oldest = as_unit(pointer.oldest);
-            if retention.limits().allows_deleting(&oldest, pointer.bytes.max(oldest.bytes), Some(backup.now_ms)) {
+            if retention.limits().allows_deleting(&oldest, pointer.bytes, Some(backup.now_ms)) {
                 let expired = call(brokers, RestoreStep::CountExpired(topic.id.clone(), index, retention)).await?;
                 preview.expired = preview.expired.saturating_add(expired);
             }
@@ -171,49 +225,173 @@ pub async fn preview(brokers: &mut impl Brokers) -> Result<Preview, String> {
     topics.sort_by(|one, two| one.name.cmp(&two.name));
     let mut groups = 0;
     for partition in &backup.offset_partitions {
-        match call::<usize>(brokers, RestoreStep::CountGroups(backup.instance_id.clone(), *partition)).await {
-            Ok(count) => groups += count,
+        match call::<(usize, Vec<String>)>(brokers, RestoreStep::CountGroups(backup.instance_id.clone(), *partition))
+            .await
+        {
+            Ok((count, invalid)) => {
+                groups += count;
+                problems.extend(invalid);
+            }
             Err(error) => {
                 check_available(brokers).await?;
                 problems.push(format!("The offsets of some groups cannot be read: {error}"));
             }
         }
     }
-    let Backup { cluster_id, instance_id, time_ms, settings, acls, .. } = backup;
-    Ok(Preview { cluster_id, instance_id, backup_time_ms: time_ms, topics, groups, settings, acls, problems })
+    let (acls, settings): (Vec<_>, Vec<_>) = records.iter().partition(|it| matches!(it, MetadataRecord::Acl { .. }));
+    let digest =
+        Sha256::digest(serde_json::to_vec(&(&backup.instance_id, &confirmed)).expect("a plan can be serialized"));
+    Ok(Preview {
+        cluster_id: backup.cluster_id,
+        instance_id: backup.instance_id,
+        backup_time_ms: backup.name.as_deref().and_then(time_of),
+        topics,
+        groups,
+        settings: settings.into_iter().map(describe).collect(),
+        acls: acls.into_iter().map(describe).collect(),
+        fingerprint: digest[..FINGERPRINT_BYTES].iter().map(|byte| format!("{byte:02x}")).collect(),
+        problems,
+        confirmed,
+    })
 }
 
-/// Restores the cluster with the given instance id. With `skips_failures`, the restore finishes although some data is
-/// not restored.
-///
-/// # Errors
-/// A message for the operator if the cluster or the store is unavailable. The restore can then be repeated.
-pub async fn restore(brokers: &mut impl Brokers, instance_id: &str, skips_failures: bool) -> Result<Report, String> {
-    let taken_over: i64 = call(brokers, RestoreStep::TakeOver(instance_id.to_owned())).await?;
-    // The old cluster may have written more until now.
-    let mut backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
-    backup.metadata_offset = backup.metadata_offset.max(taken_over);
-    let mut plan = plan(brokers, &backup, RestoreStep::Prepare).await?;
+/// The settings that are restored together, in the order of the restore.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    ConfigsAndQuotas,
+    DenyAcls,
+    AllowAcls,
+    /// These ACLs may deny the client its other steps.
+    ClusterAcls,
+}
+
+impl Confirmed {
+    fn settings_of(&self, stage: Stage) -> impl Iterator<Item = SavedSetting> {
+        let stage_of = |setting: &SavedSetting| match setting.record() {
+            Ok(MetadataRecord::Acl { binding, .. }) => match (binding.resource.kind, binding.rule.permission) {
+                (ResourceType::Cluster, _) => Stage::ClusterAcls,
+                (_, Permission::Deny) => Stage::DenyAcls,
+                (_, Permission::Allow) => Stage::AllowAcls,
+            },
+            _ => Stage::ConfigsAndQuotas,
+        };
+        self.settings.iter().filter(move |setting| stage_of(setting) == stage).cloned()
+    }
+
+    /// Adds `outcome` to `report`. Returns true if nothing is left for a repetition.
+    fn report(&self, outcome: SettingsOutcome, report: &mut Report) -> bool {
+        let describe = |item| format!("Not restored from {}: {item}.", self.source);
+        report.problems.extend(outcome.problems.into_iter().map(describe));
+        let is_complete = outcome.failure.is_none();
+        report.failures.extend(outcome.failure.map(|item| describe(item) + " Further settings may be missing too."));
+        is_complete
+    }
+}
+
+/// Restores the settings of one stage. Returns true if nothing is left for a repetition.
+async fn restore_settings(
+    brokers: &mut impl Brokers,
+    backup: &mut Backup,
+    confirmed: &Confirmed,
+    stage: Stage,
+    report: &mut Report,
+) -> Result<bool, String> {
+    let mut settings = confirmed.settings_of(stage).peekable();
+    while settings.peek().is_some() {
+        let mut bytes = 0;
+        let mut taken = Vec::new();
+        while let Some(setting) = settings.next_if(|_| bytes < SETTINGS_STEP_BYTES) {
+            bytes += setting.bytes();
+            taken.push(setting);
+        }
+        let outcome: SettingsOutcome = call(brokers, RestoreStep::Settings(backup.instance_id.clone(), taken)).await?;
+        backup.metadata_offset = backup.metadata_offset.max(outcome.metadata_offset);
+        if !confirmed.report(outcome, report) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Restores the topics, and returns the ids of those that are not restored.
+async fn restore_topics(
+    brokers: &mut impl Brokers,
+    backup: &mut Backup,
+    confirmed: &Confirmed,
+    report: &mut Report,
+) -> Result<BTreeSet<String>, String> {
+    let mut plan = plan(brokers, backup, confirmed.inherited, RestoreStep::Prepare).await?;
     for id in plan.replaced {
         call::<()>(brokers, RestoreStep::MarkReplaced(id)).await?;
     }
-    let mut report = Report { problems: plan.problems, ..Report::default() };
+    report.problems.extend(plan.problems);
+    let changed = "the store has changed since the confirmation. Run the command again";
+    let mut unplanned: BTreeMap<_, _> = confirmed.topics.iter().collect();
     for (done, planned) in plan.topics.iter().enumerate() {
         brokers.show_progress("Restoring topics", done, plan.topics.len());
-        if let Err(error) = create_topic(brokers, &mut backup, planned, &mut report).await {
+        let SavedTopic { id, name, .. } = &planned.topic;
+        if unplanned.remove(id) != Some(&planned.topic) {
+            plan.failures.insert(id.clone(), not_restored(name, changed));
+        } else if let Err(error) = create_topic(brokers, backup, planned, report).await {
             check_available(brokers).await?;
-            plan.failures.insert(planned.topic.id.clone(), not_restored(&planned.topic.name, &error));
+            plan.failures
+                .insert(id.clone(), format!("{} It is described in {}.", not_restored(name, &error), planned.source));
         }
     }
+    for (id, topic) in unplanned.into_iter().filter(|(id, _)| !backup.existing.contains_key(*id)) {
+        plan.failures.entry(id.clone()).or_insert_with(|| not_restored(&topic.name, changed));
+    }
     report.failures.extend(plan.failures.values().cloned());
-    restore_offsets(brokers, &backup, plan.failures.into_keys().collect(), &mut report).await?;
+    Ok(plan.failures.into_keys().collect())
+}
+
+/// Restores the data that the operator has confirmed in `preview`. With `skips_failures`, the restore finishes although
+/// some data is not restored.
+///
+/// # Errors
+/// A message for the operator if the cluster or the store is unavailable. The restore can then be repeated.
+pub async fn restore(brokers: &mut impl Brokers, preview: &Preview, skips_failures: bool) -> Result<Report, String> {
+    let Preview { instance_id, confirmed, .. } = preview;
+    let taken_over: i64 = call(brokers, RestoreStep::TakeOver(instance_id.clone())).await?;
+    // The old cluster may have written more until now.
+    let mut backup: Backup = call(brokers, RestoreStep::FindBackup).await?;
+    if backup.instance_id != *instance_id {
+        return Err("The store has changed meanwhile.".to_owned());
+    }
+    backup.metadata_offset = backup.metadata_offset.max(taken_over);
+    let mut report = Report { problems: std::mem::take(&mut backup.problems), ..Report::default() };
+    let known: BTreeSet<_> = confirmed.settings.iter().collect();
+    if confirmed.is_lost || backup.is_lost {
+        report.failures.push(BACKUP_IS_LOST.to_owned());
+    } else if !backup.settings.iter().all(|setting| known.contains(setting)) {
+        let source = backup.name.as_deref().unwrap_or_default();
+        report.failures.push(format!(
+            "{source} has settings that were not confirmed and are not restored. Run the command again to see them."
+        ));
+    }
+    let knows_all_settings = report.failures.is_empty();
+    let has_configs = restore_settings(brokers, &mut backup, confirmed, Stage::ConfigsAndQuotas, &mut report).await?;
+    if has_configs && knows_all_settings || skips_failures {
+        call::<()>(brokers, RestoreStep::MarkSettings(instance_id.clone())).await?;
+    }
+    let skipped_topics = restore_topics(brokers, &mut backup, confirmed, &mut report).await?;
+    restore_offsets(brokers, &backup, skipped_topics, &mut report).await?;
     let finishes = !backup.is_finished && (report.failures.is_empty() || skips_failures);
     if finishes && let Err(error) = save_offsets(brokers, instance_id).await {
         report.failures.push(format!("The restored offsets are not saved in the store: {error}"));
     }
+    // The ACLs come last, because they may not allow this client's other steps. No Allow comes without every Deny.
+    let has_acls = restore_settings(brokers, &mut backup, confirmed, Stage::DenyAcls, &mut report).await?
+        && restore_settings(brokers, &mut backup, confirmed, Stage::AllowAcls, &mut report).await?;
+    let step = FinishStep {
+        instance_id: instance_id.clone(),
+        acls: confirmed.settings_of(Stage::ClusterAcls).filter(|_| has_acls).collect(),
+        has_other_acls: has_acls && knows_all_settings,
+        is_complete: report.failures.is_empty(),
+        skips_failures,
+    };
+    confirmed.report(call(brokers, RestoreStep::Finish(step)).await?, &mut report);
     report.is_finished = backup.is_finished || report.failures.is_empty() || skips_failures;
-    // The ACLs come last, because they may not allow this client's other steps.
-    call::<()>(brokers, RestoreStep::Finish(instance_id.to_owned(), report.is_finished)).await?;
     Ok(report)
 }
 
@@ -229,10 +407,9 @@ async fn list_partitions(brokers: &mut impl Brokers) -> Result<BTreeMap<String, 
     Ok(stored)
 }
 
-/// Returns the shortest retention that a topic can inherit in the new cluster.
-async fn shortest_inherited(brokers: &mut impl Brokers, backup: &Backup) -> RetentionPolicy {
-    let request =
-        RemoteRequest::Restore(RestoreStep::Inherited(backup.cluster_configs.clone(), backup.metadata_offset));
+/// Returns the shortest retention that a topic can inherit in the new cluster, once it has the configs `restored`.
+async fn shortest_inherited(brokers: &mut impl Brokers, backup: &Backup, restored: Configs) -> RetentionPolicy {
+    let request = RemoteRequest::Restore(RestoreStep::Inherited(restored, backup.metadata_offset));
     let mut policies = Vec::new();
     for (broker, is_fenced) in &backup.brokers {
         let policy = if *is_fenced { None } else { brokers.call(Some(*broker), &request).await.ok() };
@@ -241,14 +418,15 @@ async fn shortest_inherited(brokers: &mut impl Brokers, backup: &Backup) -> Rete
     policies.into_iter().reduce(RetentionPolicy::shortest).unwrap_or(RetentionPolicy::SHORTEST)
 }
 
-/// Finds the topics that are still to be restored. `read` is the step that describes a partition.
+/// Finds the topics that are still to be restored. They will inherit the retention `inherited`. `read` is the step that
+/// describes a partition.
 async fn plan(
     brokers: &mut impl Brokers,
     backup: &Backup,
+    inherited: RetentionPolicy,
     read: fn(String, i32) -> RestoreStep,
 ) -> Result<Plan, String> {
     let stored = list_partitions(brokers).await?;
-    let inherited = shortest_inherited(brokers, backup).await;
     let saved: BTreeMap<_, _> = backup.topics.contents.iter().map(|topic| (&topic.id, topic)).collect();
     let ids: BTreeSet<&String> = stored.keys().chain(saved.keys().copied()).collect();
     let total = stored.values().map(BTreeSet::len).sum();
@@ -262,6 +440,11 @@ async fn plan(
         for index in stored.get(id).into_iter().flatten().filter(|index| **index as usize >= existing) {
             brokers.show_progress("Reading manifests", done, total);
             done += 1;
+            if *index as usize >= backup.max_partitions {
+                plan.problems
+                    .push(format!("{TOPICS}/{id}/{index}/ is ignored: this cluster cannot have that partition."));
+                continue;
+            }
             match call::<StoredPartition>(brokers, read(id.clone(), *index)).await {
                 Ok(partition) => partitions.insert(*index, partition),
                 Err(error) => {
@@ -271,10 +454,10 @@ async fn plan(
                 }
             };
         }
-        let is_lost = partitions.values().any(|partition| partition.problem.is_some());
+        let lost: Vec<_> = partitions.values().flat_map(|partition| partition.problems.clone()).collect();
         match plan_topic(backup, saved, partitions, inherited) {
             Ok(Some(planned)) if planned.topic.partitions > existing => plan.topics.push(planned),
-            Ok(None) if is_lost => plan.problems.push(not_restored(id, "its manifests are lost; its objects are kept")),
+            Ok(None) => plan.problems.extend(lost.iter().map(|problem| not_restored(id, problem))),
             Ok(_) => {}
             Err(error) => drop(plan.failures.insert(id.clone(), not_restored(name, &error))),
         }
@@ -286,19 +469,28 @@ async fn plan(
 /// Combines the backup's description of a topic with those in its manifests. Returns `None` if there is no description.
 ///
 /// The newest description has the topic's configs. `new` is the retention that the topic will inherit.
-fn plan_topic(
+pub(super) fn plan_topic(
     backup: &Backup,
     saved: Option<&SavedTopic>,
     partitions: BTreeMap<i32, StoredPartition>,
     new: RetentionPolicy,
 ) -> Result<Option<TopicPlan>, String> {
     let of_manifests = partitions.values().filter_map(|partition| {
-        Some((partition.inherited.as_ref().map(|it| it.position).unwrap_or_default(), partition.topic.as_ref()?))
+        let position = partition.inherited.as_ref().map(|it| it.position).unwrap_or_default();
+        Some((position, partition.topic.as_ref()?, partition.source.as_str()))
     });
-    let descriptions = of_manifests.chain(saved.map(|topic| (backup.topics.position, topic)));
-    let Some((position, newest)) = descriptions.clone().max_by_key(|(position, _)| *position) else { return Ok(None) };
-    topic_configs::check_each(&newest.configs)?;
-    let counts = descriptions.map(|(_, topic)| topic.partitions);
+    let of_backup = saved.map(|topic| (backup.topics.position, topic, backup.name.as_deref().unwrap_or_default()));
+    let descriptions = of_manifests.chain(of_backup);
+    let Some((position, newest, source)) = descriptions.clone().max_by_key(|(position, ..)| *position) else {
+        return Ok(None);
+    };
+    let source = source.to_owned();
+    topic_configs::check_each(&newest.configs)
+        .map_err(|reason| format!("{source} is not valid: {}", shorten(&reason)))?;
+    if let Some((_, topic, source)) = descriptions.clone().find(|(_, it, _)| it.partitions > backup.max_partitions) {
+        return Err(format!("{source} gives it {} partitions, which need more --memory", topic.partitions));
+    }
+    let counts = descriptions.map(|(_, topic, _)| topic.partitions);
     let mut topic = SavedTopic {
         partitions: counts.chain(partitions.keys().map(|index| *index as usize + 1)).fold(0, usize::max),
         replication_factor: saved.unwrap_or(newest).replication_factor,
@@ -320,9 +512,10 @@ fn plan_topic(
     // If the operator has switched tiering off, the remaining objects were about to be deleted.
     for (index, partition) in partitions.into_iter().filter(|_| topic.is_tiered()) {
         pointers.insert(index, (partition.pointer, partition.leader_epoch));
-        problems.extend(partition.problem.map(|problem| format!("Partition {}-{index}: {problem}.", topic.name)));
+        problems
+            .extend(partition.problems.iter().map(|problem| format!("Partition {}-{index}: {problem}.", topic.name)));
     }
-    Ok(Some(TopicPlan { topic, position, pointers, retention, added_configs, problems }))
+    Ok(Some(TopicPlan { topic, source, position, pointers, retention, added_configs, problems }))
 }
 
 /// Leaves one topic of each name in the plan, and none whose name this cluster uses.
@@ -416,10 +609,12 @@ async fn restore_offsets(
         skipped_groups: BTreeSet::new(),
     };
     let mut groups = BTreeSet::new();
+    let mut problems = BTreeSet::new();
     let mut idle_steps = 0;
     for (done, partition) in backup.offset_partitions.iter().enumerate() {
         brokers.show_progress("Restoring offsets", done, backup.offset_partitions.len());
         step.partition = *partition;
+        step.skipped_groups.clear();
         let mut broker = None;
         let failure = loop {
             let request = RemoteRequest::Restore(RestoreStep::Offsets(step.clone()));
@@ -429,6 +624,7 @@ async fn restore_offsets(
             };
             idle_steps = if outcome.restored.is_empty() { idle_steps + u128::from(outcome.next.is_some()) } else { 0 };
             groups.extend(outcome.restored);
+            problems.extend(outcome.problems);
             for (group, reason) in outcome.refused {
                 if step.skipped_groups.insert(group.clone()) {
                     report.failures.push(format!("The offsets of group {group} are not restored: {reason}."));
@@ -444,6 +640,7 @@ async fn restore_offsets(
         report.failures.extend(failure.map(describe));
     }
     report.groups = groups.len();
+    report.problems.extend(problems);
     Ok(())
 }
 

@@ -27,7 +27,7 @@ impl Brokers for Router {
 /// Runs the command once, with the confirmation.
 async fn run_command(brokers: &mut impl Brokers) -> Result<Report, String> {
     let preview = procedure::preview(brokers).await?;
-    procedure::restore(brokers, &preview.instance_id, false).await
+    procedure::restore(brokers, &preview, false).await
 }
 
 /// Does what `corelog remote restore --confirm=ID` does. It can be repeated after any failure, and succeeds when the

@@ -1,5 +1,7 @@
 //! Scenarios in which three brokers lose all their disks.
 
+use std::collections::BTreeMap;
+
 use engine::io::sim::store::{Refusal, SimStore, StoreMethod};
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::node::remote_admin::RemoteRequest;
@@ -261,6 +263,33 @@ fn manifests_that_are_newer_than_the_backup_have_the_topics() {
         assert_eq!(site.run_command().failures, [""; 0]);
     }
     assert_eq!(site.committed("g"), [Some(5), None]);
+}
+
+#[test]
+fn a_partition_with_a_long_listing_is_restored_and_swept() {
+    let site = Site::new([&[]; 3]);
+    site.create(Kept, &[]);
+    site.upload(Kept, 9);
+    site.wait(2);
+    site.lose([&[]; 3]);
+    let with_objects = |action: &dyn Fn(&mut BTreeMap<String, bytes::Bytes>) -> usize| {
+        site.store.with_objects(site.cluster.world.now(), action)
+    };
+    // The foreign names sort before the partition's own objects, and before one that no manifest names.
+    with_objects(&|all| {
+        let index = all.keys().find(|name| name.ends_with(".index")).expect("an object").clone();
+        let (directory, _) = index.rsplit_once('/').expect("a directory");
+        let foreign = (0..5_200).map(|number| format!("{directory}/+{number}"));
+        let unnamed = format!("{directory}/{:020}.0-{:016x}.index", 0, 0);
+        all.extend(foreign.chain([unnamed]).map(|name| (name, Default::default())));
+        0
+    });
+    let report = site.run_command();
+    assert!(report.is_finished && report.problems.is_empty(), "{report:?}");
+    let count = |text| with_objects(&|all| all.keys().filter(|name| name.contains(text)).count());
+    assert!((0..60).inspect(|_| site.wait(1)).any(|_| count(".0-") == 0));
+    site.wait(1);
+    assert_eq!((count(".index"), count(".log."), site.offsets(Kept)), (1, 1, 0..9));
 }
 
 /// A client that dies after it has sent a number of requests.

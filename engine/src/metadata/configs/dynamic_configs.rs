@@ -3,7 +3,7 @@
 //! A config name may have a listener prefix. As in Kafka, unknown custom configs are accepted: they are stored and
 //! reported as sensitive, but have no effect.
 
-use crate::metadata::configs::broker_configs::{self, BrokerValues, UpdateMode};
+use super::broker_configs::{self, BrokerValues, UpdateMode};
 
 /// The words with which Kafka 4.1's broker config names start, such as `log` in `log.retention.ms`. Sorted for binary
 /// search.
@@ -89,7 +89,7 @@ const THREAD_COUNT_CONFIGS: &[&str] = &[
 ];
 
 /// Returns whether, and at which scope, the config `name` can be changed at runtime.
-pub(super) fn update_mode(name: &str) -> UpdateMode {
+pub(crate) fn update_mode(name: &str) -> UpdateMode {
     let Some(name) = broker_configs::strip_listener_prefix(name) else {
         // As in Kafka, key and trust stores can only be changed per listener.
         if ["ssl.key.", "ssl.keystore.", "ssl.truststore."].iter().any(|store| name.starts_with(store)) {
@@ -103,6 +103,15 @@ pub(super) fn update_mode(name: &str) -> UpdateMode {
         Some(def) if def.update == UpdateMode::Fixed && name.starts_with("sasl.") => UpdateMode::Fixed,
         None if !is_custom(name) => UpdateMode::Fixed,
         _ => UpdateMode::PerBroker,
+    }
+}
+
+/// Returns true if the metadata may hold the config `name` for `broker`, or for the whole cluster if that is `None`.
+pub(crate) fn is_settable(name: &str, broker: Option<i32>) -> bool {
+    match update_mode(name) {
+        UpdateMode::Fixed => false,
+        UpdateMode::Dynamic => true,
+        UpdateMode::PerBroker => broker.is_some(),
     }
 }
 
@@ -120,7 +129,7 @@ fn is_custom(name: &str) -> bool {
 ///
 /// # Errors
 /// Returns the error message for the client.
-pub(super) fn check_change(current: &BrokerValues<'_>, updated: &BrokerValues<'_>) -> Result<(), String> {
+pub(crate) fn check_change(current: &BrokerValues<'_>, updated: &BrokerValues<'_>) -> Result<(), String> {
     broker_configs::check_retention(updated)?;
     broker_configs::check_addresses(updated)?;
     broker_configs::check_bounds(updated)?;

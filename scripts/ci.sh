@@ -22,6 +22,7 @@ step_build() { "$CARGO" build --release --package corelog; }
 step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
 step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --document-private-items; }
+step_fuzz_targets() { scripts/check/fuzz.sh check; }
 step_quick_models() { scripts/check/models.sh quick; }
 step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
@@ -39,6 +40,6 @@ step_interop() { timeout 2100 scripts/interop/run.sh; }
 
 run_steps packages format shared-engine test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
-run_steps_in_background clippy doc quick-models
+run_steps_in_background clippy doc fuzz-targets quick-models
 run_steps bad-disk tiered-s3 scaling monitoring http-api console interop
 report

@@ -19,6 +19,10 @@ fn main() -> std::io::Result<()> {
     requests(&root.join("request"))?;
     #[cfg(feature = "files")]
     files(&root.join("file"))?;
+    #[cfg(feature = "files")]
+    for (name, bytes) in engine::node::remote_admin::fuzzing::seeds() {
+        save(&root.join("remote"), &name, &bytes)?;
+    }
     batches(&root.join("batch"))
 }
 

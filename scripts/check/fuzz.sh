@@ -3,25 +3,35 @@
 # panics, hangs or exceeds the memory limit is saved and fails the run.
 #   scripts/check/fuzz.sh [SECONDS]    fuzz each target for this long (60)
 #   scripts/check/fuzz.sh TARGET FILE  replay a saved input
-#   TARGETS         targets to run ("frame request batch file security"); `file` needs the engine and is slow to build
+#   scripts/check/fuzz.sh check        only check that every target and the seed generator compile
+#   TARGETS         targets to run ("frame request batch file remote security"); the last three are slow to build
 #   CARGO           cargo command
 #   FUZZ_SANITIZER  address (default) or none
 # Needs a C++ compiler, and installs cargo-fuzz on first use. Exits with status 77 if either is unavailable.
 set -euo pipefail
 cd "$(dirname "$0")/../../engine"
 CARGO=${CARGO:-cargo}
+if [ "${1:-}" = check ]; then
+  # A check links nothing, so libFuzzer need not be compiled.
+  CUSTOM_LIBFUZZER_PATH=/nonexistent/libfuzzer.a \
+    exec "$CARGO" check --manifest-path fuzz/Cargo.toml --all-features --bins --examples
+fi
 command -v c++ >/dev/null || { echo "fuzz: skipped, there is no C++ compiler"; exit 77; }
 if ! command -v cargo-fuzz >/dev/null && ! "$CARGO" install --locked --quiet --debug cargo-fuzz; then
   echo "fuzz: skipped, cargo-fuzz cannot be installed"; exit 77
 fi
-TARGETS=${TARGETS:-frame request batch file security}
-FEATURES=(); [[ " $TARGETS " != *" file "* ]] || FEATURES=(--features files)
-[[ " $TARGETS " != *" security "* ]] || FEATURES+=(--features security)
+TARGETS=${TARGETS:-frame request batch file remote security}
+# cargo-fuzz takes --features only once.
+FEATURES=
+[[ ! " $TARGETS " =~ \ (file|remote)\  ]] || FEATURES=files
+[[ " $TARGETS " != *" security "* ]] || FEATURES+=${FEATURES:+,}security
 TRIPLE=$(rustc -vV | sed -n 's/^host: //p')
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/fuzz/target}
 mkdir -p "$TARGET_DIR"
+# Overflow checks and debug assertions are on; see the profile in fuzz/Cargo.toml.
 # RUSTC_BOOTSTRAP unlocks the sanitizer on stable Rust. The sanitizer enforces the limit on each allocation.
-RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$TARGET_DIR "$CARGO" fuzz build "${FEATURES[@]}" --sanitizer "${FUZZ_SANITIZER:-address}" --target "$TRIPLE"
+RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$TARGET_DIR "$CARGO" fuzz build ${FEATURES:+--features "$FEATURES"} \
+  --sanitizer "${FUZZ_SANITIZER:-address}" --target "$TRIPLE"
 
 # Limits each allocation to 64 MB. Targets that decompress get more, because a zstd window can be 128 MiB.
 run() {

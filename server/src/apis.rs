@@ -117,7 +117,8 @@ served! {
 }
 
 impl Api {
-    /// Returns true if the API asks the controller for a metadata change that is subject to ACLs.
+    /// Returns true if the API asks the controller for a metadata change, so that the ACLs are confirmed before
+    /// its handler runs. A handler that only sometimes creates a topic confirms them itself.
     pub fn changes_metadata(self) -> bool {
         matches!(
             self,
@@ -131,6 +132,8 @@ impl Api {
                 | Api::AlterClientQuotas
                 | Api::AlterUserScramCredentials
                 | Api::CreateDelegationToken
+                | Api::RenewDelegationToken
+                | Api::ExpireDelegationToken
                 | Api::ElectLeaders
                 | Api::AlterPartitionReassignments
                 | Api::UpdateFeatures

@@ -38,6 +38,17 @@ pub enum Concurrency {
     Barrier,
 }
 
+/// The result of [`crate::security::changes::sync_acls`] for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AclState {
+    /// The check has not run, so the request may not change the metadata.
+    Unchecked,
+    /// The ACLs are up to date, or do not apply to the client.
+    Current,
+    /// The check has failed.
+    Stale,
+}
+
 /// An error in handling a request that closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
@@ -110,8 +121,8 @@ pub struct RequestContext {
     pub client: Rc<Client>,
     /// The quota manager that the request is charged to.
     pub quotas: Rc<QuotaManager>,
-    /// Set if this node could not confirm that its ACLs are up to date. See [`crate::security::changes::sync_acls`].
-    pub has_stale_acls: Cell<bool>,
+    /// Whether this node has confirmed for this request that its ACLs are up to date.
+    pub acl_state: Cell<AclState>,
     /// The throttle time that the request has incurred so far.
     throttle: Cell<Duration>,
     /// Processing time that has not yet been charged to the request quota.
@@ -174,7 +185,7 @@ impl RequestContext {
             frame,
             reservation: RefCell::new(reservation),
             decode_memory: RefCell::default(),
-            has_stale_acls: Cell::new(false),
+            acl_state: Cell::new(AclState::Unchecked),
         })
     }
 

@@ -15,6 +15,7 @@ use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
+use crate::security::changes;
 
 /// First FindCoordinator version that carries a list of keys.
 const BATCHED_VERSION: i16 = 4;
@@ -49,14 +50,16 @@ pub async fn find(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         }
         Err(error) => Err(error),
     };
-    let mut keys = request.coordinator_keys.iter().map(|key| &**key);
-    let has_allowed_key = match context.version < BATCHED_VERSION {
+    let has_allowed_key = || match context.version < BATCHED_VERSION {
         true => may_find(&request.key).is_ok(),
-        false => keys.any(|key| may_find(key).is_ok()),
+        false => request.coordinator_keys.iter().any(|key| may_find(key).is_ok()),
     };
     // Create the internal topic only if the client is authorized for at least one key.
     let created = match kind {
-        Ok(kind) if has_allowed_key => node::coordinators::ensure_topic(&broker.core, kind).await?.map(|()| kind),
+        Ok(kind) if has_allowed_key() => {
+            let authorize = || has_allowed_key().then_some(()).ok_or(ErrorCode::CoordinatorNotAvailable);
+            changes::ensure_internal_topic(broker, context, kind, authorize).await?.map(|()| kind)
+        }
         kind => kind,
     };
     let image = broker.image();

@@ -11,7 +11,6 @@ use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
 use engine::metadata::partitions::{NO_LEADER, PartitionState};
-use engine::node;
 use engine::protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
@@ -210,19 +209,18 @@ async fn auto_create_topics(
     image: &MetadataImage,
     requested: &[MetadataRequestTopic<'_>],
 ) -> BTreeMap<String, ErrorCode> {
-    let missing = requested.iter().filter(|topic| topic.topic_id.is_zero()).filter_map(|topic| topic.name.as_deref());
-    let missing = missing.filter(|name| image.topic(name).is_none() && topic_rules::check_name(name).is_ok());
-    let visible = missing.filter(|name| allows(broker, context, Operation::Describe, Resource::Topic(name)));
-    let may_create = |name: &&str| {
-        allows(broker, context, Operation::Create, Resource::Cluster)
-            || authorize(broker, context, Operation::Create, Resource::Topic(name)).is_ok()
-    };
-    let (mut names, denied): (BTreeSet<&str>, BTreeSet<&str>) = visible.partition(may_create);
+    let (mut names, mut denied) = creatable_topics(broker, context, image, requested);
+    if !names.is_empty() {
+        changes::sync_acls(broker, context).await;
+        (names, denied) = creatable_topics(broker, context, image, requested);
+    }
     let denied = denied.into_iter().map(|name| (name.to_owned(), ErrorCode::TopicAuthorizationFailed));
     let denied: BTreeMap<String, ErrorCode> = denied.collect();
     // Internal topics need their own configs. With the defaults, they would lose coordinator state.
     for kind in CoordinatorKind::ALL.into_iter().filter(|kind| names.remove(kind.topic())) {
-        let Ok(_created) = node::coordinators::ensure_topic(&broker.core, kind).await else { return denied };
+        let Ok(_created) = changes::ensure_internal_topic(broker, context, kind, || Ok(())).await else {
+            return denied;
+        };
     }
     // Charge the client's controller mutation quota. Topics over the quota are not created.
     let quota = MutationQuota { context, strict: true };
@@ -251,6 +249,22 @@ async fn auto_create_topics(
     let rejected: Vec<_> = rejected.collect();
     quota.settle(rejected.iter().map(|_| partitions));
     rejected.into_iter().filter(|(_, error)| *error != ErrorCode::TopicAlreadyExists).chain(denied).collect()
+}
+
+/// Returns the missing topics that the client may create, and those that it may only describe.
+fn creatable_topics<'r>(
+    broker: &Broker,
+    context: &RequestContext,
+    image: &MetadataImage,
+    requested: &'r [MetadataRequestTopic<'_>],
+) -> (BTreeSet<&'r str>, BTreeSet<&'r str>) {
+    let missing = requested.iter().filter(|topic| topic.topic_id.is_zero()).filter_map(|topic| topic.name.as_deref());
+    let missing = missing.filter(|name| image.topic(name).is_none() && topic_rules::check_name(name).is_ok());
+    let visible = missing.filter(|name| allows(broker, context, Operation::Describe, Resource::Topic(name)));
+    visible.partition(|name| {
+        allows(broker, context, Operation::Create, Resource::Cluster)
+            || authorize(broker, context, Operation::Create, Resource::Topic(name)).is_ok()
+    })
 }
 
 fn topic_metadata<'t>(image: &MetadataImage, topic: &'t Topic) -> MetadataResponseTopic<'t> {

@@ -22,6 +22,7 @@ use crate::limits;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// Checks that share groups are enabled, that the client may read `group`, and that the group id is not too long.
 pub(super) fn admit(broker: &Broker, context: &RequestContext, group: &str) -> Result<(), ErrorCode> {
@@ -53,7 +54,8 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
         return reject(error);
     }
     // Any member will need the share state topic, so create it now.
-    if let Err(error) = node::coordinators::ensure_topic(&broker.core, CoordinatorKind::Share).await? {
+    let admit_again = || admit(broker, context, &group);
+    if let Err(error) = changes::ensure_internal_topic(broker, context, CoordinatorKind::Share, admit_again).await? {
         return reject(error);
     }
     let group_request = ShareGroupRequest::Heartbeat { request, client: client(context) };

@@ -231,18 +231,27 @@ pub async fn add_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Resul
     let allowed = authorize_transactional_id(broker, context, &request.transactional_id)
         .and_then(|()| authorize(broker, context, Operation::Read, Resource::Group(&request.group_id)));
     let error = match allowed {
-        Ok(()) => add_group(broker, &request).await?,
+        Ok(()) => add_group(broker, context, &request).await?,
         Err(error) => error,
     };
     let error_code = downgrade_fenced(error, context.version >= ADD_FENCED_VERSION).code();
     context.respond(&AddOffsetsToTxnResponse { error_code, ..Default::default() })
 }
 
-async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) -> Result<ErrorCode, ConnectionError> {
+async fn add_group(
+    broker: &Rc<Broker>,
+    context: &RequestContext,
+    request: &AddOffsetsToTxnRequest<'_>,
+) -> Result<ErrorCode, ConnectionError> {
     if request.transactional_id.is_empty() {
         return Ok(ErrorCode::InvalidRequest);
     }
-    if let Err(error) = node::coordinators::ensure_topic(&broker.core, CoordinatorKind::Group).await? {
+    let authorize_again = || {
+        authorize_transactional_id(broker, context, &request.transactional_id)?;
+        authorize(broker, context, Operation::Read, Resource::Group(&request.group_id))
+    };
+    if let Err(error) = changes::ensure_internal_topic(broker, context, CoordinatorKind::Group, authorize_again).await?
+    {
         return Ok(error);
     }
     // The group's coordinator may be on any broker.

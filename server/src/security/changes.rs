@@ -2,36 +2,44 @@
 //!
 //! Invariant: an audit entry holds the requested change and its result, but never a password, a key, or a config value
 //! that could be one.
+//!
+//! Invariant: a change fails unless [`sync_acls`] has succeeded for its request. A handler that omits that call
+//! therefore fails in every test, also on a single node.
 
 use std::fmt::Display;
 use std::iter::once;
 
 use engine::controller::{ConfigResource, ControllerReply, ControllerRequest};
+use engine::coordinator::CoordinatorKind;
 use engine::metadata::acls::AclBinding;
 use engine::metadata::configs::broker_configs;
+use engine::node::coordinators::{self, Stopping};
 use engine::protocol::{ApiError, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::limits::{AUDIT_LINES_PER_REQUEST, AUDIT_REJECTED_ITEMS};
-use crate::request::RequestContext;
+use crate::request::{AclState, RequestContext};
 use crate::security::access::is_subject_to_acls;
 use crate::security::audit::{AuditEvent, split_into_lists};
 
-/// Asks the controller whether this node's copy of the ACLs is up to date, and sets `has_stale_acls` on the request if
-/// that cannot be confirmed.
+/// Asks the controller whether this node's copy of the ACLs is up to date, and records the result in the request. The
+/// caller must authorize the change after this call. Further calls for the same request have no effect.
 ///
 /// Admin requests are authorized only by the node that receives them, not by the controller. Without this check, a user
 /// whose permissions were revoked could grant them back through a node that has not seen the revocation yet.
 pub async fn sync_acls(broker: &Broker, context: &RequestContext) {
-    if broker.config.node.cluster.is_some() && is_subject_to_acls(broker, context) {
-        let is_current = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
+    if context.acl_state.get() != AclState::Unchecked {
+        return;
+    }
+    let is_current = broker.config.node.cluster.is_none()
+        || !is_subject_to_acls(broker, context)
+        || match broker.core.controller(ControllerRequest::DescribeQuorum).await {
             Some(ControllerReply::DescribeQuorum(Ok(Some(state)))) => broker.image().offset >= state.committed,
             _ => false,
         };
-        context.has_stale_acls.set(!is_current);
-    }
+    context.acl_state.set(if is_current { AclState::Current } else { AclState::Stale });
 }
 
 /// Checks the result of [`sync_acls`] before a change.
@@ -41,7 +49,31 @@ pub async fn sync_acls(broker: &Broker, context: &RequestContext) {
 pub fn check_acls_are_current(context: &RequestContext) -> Result<(), ApiError> {
     let reason = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a majority \
                   of the controllers is running.";
-    if context.has_stale_acls.get() { Err(ApiError::new(ErrorCode::RequestTimedOut, reason)) } else { Ok(()) }
+    match context.acl_state.get() {
+        AclState::Current => Ok(()),
+        AclState::Unchecked | AclState::Stale => Err(ApiError::new(ErrorCode::RequestTimedOut, reason)),
+    }
+}
+
+/// Creates the internal topic of the coordinators of `kind` for a client, unless it exists. `authorize` repeats the
+/// request's authorization once the ACLs are confirmed. The inner error is the one for the response.
+///
+/// # Errors
+/// If the node is stopping.
+pub async fn ensure_internal_topic(
+    broker: &Broker,
+    context: &RequestContext,
+    kind: CoordinatorKind,
+    authorize: impl FnOnce() -> Result<(), ErrorCode>,
+) -> Result<Result<(), ErrorCode>, Stopping> {
+    if broker.image().topic(kind.topic()).is_some() {
+        return Ok(Ok(()));
+    }
+    sync_acls(broker, context).await;
+    match check_acls_are_current(context).or(Err(ErrorCode::CoordinatorNotAvailable)).and_then(|()| authorize()) {
+        Ok(()) => coordinators::ensure_topic(&broker.core, kind).await,
+        Err(error) => Ok(Err(error)),
+    }
 }
 
 /// Sends a client's change request to the controller and audits the result. Rejects the request if this node's ACLs are
@@ -84,7 +116,7 @@ fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>,
     // A change that timed out may still take effect.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
     let event = match context.api {
-        _ if !may_be_done || context.has_stale_acls.get() => AuditEvent::Rejected,
+        _ if !may_be_done || context.acl_state.get() == AclState::Stale => AuditEvent::Rejected,
         Api::CreateDelegationToken | Api::RenewDelegationToken | Api::ExpireDelegationToken => AuditEvent::Token,
         _ => AuditEvent::Change,
     };
@@ -228,6 +260,23 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
                 "the reply to an internal controller request reached the audit log, which records only changes \
                  requested by clients"
             )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use include_dir::{Dir, include_dir};
+
+    #[test]
+    fn no_handler_bypasses_the_check_of_the_acls() {
+        static HANDLERS: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/src/handlers");
+        // A block of producer ids belongs to the broker, not to a client.
+        for file in HANDLERS.files().filter(|file| !file.path().ends_with("producer_ids.rs")) {
+            let text = file.contents_utf8().unwrap().replace(".controller(ControllerRequest::DescribeQuorum)", "");
+            for call in [".controller(", "ensure_topic("] {
+                assert!(!text.contains(call), "{} must use security::changes, not {call}", file.path().display());
+            }
         }
     }
 }

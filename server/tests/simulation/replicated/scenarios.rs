@@ -9,7 +9,9 @@ use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
+use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 
 use super::atomic::Writer;
@@ -336,10 +338,20 @@ fn isolated_coordinator_returns_no_fatal_producer_error() {
     commit_empty_txn_at_isolated_coordinator();
 }
 
-#[test]
-fn lagging_node_does_not_authorize_changes_with_stale_acls() {
+/// Runs `act` with a connection to a broker that has not seen a new ACL, which denies everything on `resource`. The
+/// broker catches up after 400 ms. Returns the error code from `act`, and whether the topic `created` then exists.
+fn with_stale_acls(
+    resource: (ResourceType, &'static str),
+    created: &'static str,
+    act: impl AsyncFn(&mut Connection) -> i16 + 'static,
+) -> (ErrorCode, bool) {
+    let outcome = Cell::new(None);
     let guard = |cluster: &Cluster, clients: &Clients| {
-        let settings = [("authorizer.class.name", STANDARD_AUTHORIZER), ("allow.everyone.if.no.acl.found", "true")];
+        let settings = [
+            ("authorizer.class.name", STANDARD_AUTHORIZER),
+            ("allow.everyone.if.no.acl.found", "true"),
+            ("auto.create.topics.enable", "true"),
+        ];
         for broker in cluster.brokers() {
             let mut options = broker.options();
             options.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -356,30 +368,64 @@ fn lagging_node_does_not_authorize_changes_with_stale_acls() {
         let reported = code.clone();
         world.block_on(cluster.clients, move |io| async move {
             let mut admin = Connection::open(&io, addresses[0], 0).await.expect("the controller accepts connections");
-            let (resource, rule) =
-                ((ResourceType::Topic, PatternType::Literal, "kept-from"), ("*", Operation::All, Permission::Deny));
+            let resource = (resource.0, PatternType::Literal, resource.1);
+            let rule = ("*", Operation::All, Permission::Deny);
             change_acl(&mut admin, resource, rule, true).await.expect("the ACL is created");
             let mut denied =
                 Connection::open(&io, addresses[1], 0).await.expect("the lagging broker accepts connections");
-            io.spawn(Class::Foreground, async move {
-                let request = DeleteTopicsRequest {
-                    topic_names: vec!["kept-from".into()],
-                    timeout_ms: 5_000,
-                    ..Default::default()
-                };
-                let reply = denied.request(&request, 5).await.expect("the broker responds");
-                reported.set(Some(error(reply.message::<DeleteTopicsResponse<'_>>().responses[0].error_code)));
-            });
+            let asked_at = io.now();
+            describe_topic(&mut denied, "kept", true).await;
+            // Without contact to the controller, every Metadata request is held for 300 ms.
+            assert!(io.now().since(asked_at) < ms(400), "Metadata for an existing topic does not ask the controller");
+            io.spawn(Class::Foreground, async move { reported.set(Some(error(act(&mut denied).await))) });
         });
-        world.run_for(ms(200));
+        world.run_for(ms(400));
         world.heal();
         assert!(world.run_until(ms(10_000), || code.get().is_some()));
-        assert_eq!(
-            code.get(),
-            Some(ErrorCode::TopicAuthorizationFailed),
-            "the request is authorized against the controller's current ACLs"
-        );
+        let exists = world.block_on(cluster.clients, move |io| async move {
+            let mut admin = Connection::open(&io, addresses[0], 0).await.expect("the controller accepts connections");
+            let resource = (resource.0, PatternType::Literal, resource.1);
+            let rule = ("*", Operation::All, Permission::Deny);
+            change_acl(&mut admin, resource, rule, false).await.expect("the ACL is deleted");
+            describe_topic(&mut admin, created, false).await == 0
+        });
+        outcome.set(code.get().map(|code| (code, exists)));
     });
+    outcome.get().expect("the scenario has run")
+}
+
+/// Sends Metadata for one topic, and returns its error code.
+async fn describe_topic(connection: &mut Connection, name: &str, allow_auto_topic_creation: bool) -> i16 {
+    let topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
+    let request = MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() };
+    let reply = connection.request(&request, 9).await.expect("the broker responds");
+    reply.message::<MetadataResponse<'_>>().topics[0].error_code
+}
+
+#[test]
+fn lagging_node_does_not_authorize_changes_with_stale_acls() {
+    let outcome = with_stale_acls((ResourceType::Topic, "kept"), "kept", async |connection| {
+        let request = DeleteTopicsRequest { topic_names: vec!["kept".into()], timeout_ms: 5_000, ..Default::default() };
+        let reply = connection.request(&request, 5).await.expect("the broker responds");
+        reply.message::<DeleteTopicsResponse<'_>>().responses[0].error_code
+    });
+    assert_eq!(outcome, (ErrorCode::TopicAuthorizationFailed, true));
+}
+
+#[test]
+fn lagging_node_does_not_auto_create_a_topic_with_stale_acls() {
+    let act = async |connection: &mut Connection| describe_topic(connection, "new", true).await;
+    assert_eq!(with_stale_acls((ResourceType::Topic, "new"), "new", act), (ErrorCode::TopicAuthorizationFailed, false));
+}
+
+#[test]
+fn lagging_node_does_not_create_an_internal_topic_with_stale_acls() {
+    let outcome = with_stale_acls((ResourceType::TransactionalId, "id"), "__transaction_state", async |connection| {
+        let request = FindCoordinatorRequest { key: "id".into(), key_type: 1, ..Default::default() };
+        let reply = connection.request(&request, 3).await.expect("the broker responds");
+        reply.message::<FindCoordinatorResponse<'_>>().error_code
+    });
+    assert_eq!(outcome, (ErrorCode::TransactionalIdAuthorizationFailed, false));
 }
 
 /// librdkafka has up to five batches in flight. If one after the first gets OUT_OF_ORDER_SEQUENCE_NUMBER, a

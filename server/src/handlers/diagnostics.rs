@@ -7,7 +7,7 @@ use engine::protocol::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::authorize_cluster;
-use super::{error_fields, exclusive_response_permit};
+use super::{error_fields, exclusive_response_permit, json_body};
 use crate::broker::Broker;
 use crate::http::monitoring;
 use crate::logging;
@@ -34,7 +34,8 @@ pub enum DiagnosticsRequest {
 /// If the request is malformed.
 pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: CorelogDiagnosticsRequest<'_> = context.decode()?;
-    let request = authorize_cluster(broker, context, Operation::Alter).and_then(|()| parse(&request.body));
+    let request = authorize_cluster(broker, context, Operation::Alter)
+        .and_then(|()| json_body::decode::<_, MAX_BODY_BYTES>(&request.body));
     let _permit = if request.is_ok() { Some(exclusive_response_permit(broker).await) } else { None };
     let result = match request {
         Ok(request) => render(broker, request).await,
@@ -43,14 +44,6 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let (error_code, error_message) = error_fields(&result);
     let body = result.as_deref().unwrap_or_default().into();
     context.respond(&CorelogDiagnosticsResponse { error_code, error_message, body })
-}
-
-fn parse(body: &[u8]) -> Result<DiagnosticsRequest, ApiError> {
-    let parsed =
-        Some(body).filter(|body| body.len() <= MAX_BODY_BYTES).and_then(|body| serde_json::from_slice(body).ok());
-    parsed.ok_or_else(|| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })
 }
 
 /// Builds the response body on a separate thread, since the metrics of a large node take too long for a core.

@@ -9,7 +9,7 @@ use engine::shard::message::{LagOrigin, Request};
 use engine::stats::groups::LagChange;
 
 use super::route::{self, FanOut, results};
-use super::{error_fields, response_permit};
+use super::{error_fields, json_body, response_permit};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
@@ -34,17 +34,10 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
 fn parse(body: &[u8]) -> Result<LagRequest, ApiError> {
     let too_large = || {
-        let message = format!(
-            "A request may have at most {MAX_OFFSETS} offsets, {MAX_GROUPS} groups and {MAX_BODY_BYTES} bytes."
-        );
+        let message = format!("A request may have at most {MAX_OFFSETS} offsets and {MAX_GROUPS} groups.");
         ApiError::new(ErrorCode::InvalidRequest, message)
     };
-    if body.len() > MAX_BODY_BYTES {
-        return Err(too_large());
-    }
-    let request: LagRequest = serde_json::from_slice(body).map_err(|_| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })?;
+    let request = json_body::decode::<LagRequest, MAX_BODY_BYTES>(body)?;
     let offsets: usize = request.offsets.iter().map(|(_, offsets)| offsets.len().max(1)).sum();
     if offsets > MAX_OFFSETS || request.groups.len() > MAX_GROUPS { Err(too_large()) } else { Ok(request) }
 }

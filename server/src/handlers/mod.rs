@@ -14,6 +14,7 @@ pub mod diagnostics;
 pub mod fetch;
 pub mod group_offsets;
 pub mod groups;
+mod json_body;
 pub mod lag;
 mod loggers;
 pub mod logs;

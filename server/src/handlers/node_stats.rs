@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use engine::io::{BYTES_PER_COST, YieldBudget};
 use engine::memory::Class as Memory;
+use engine::protocol::ApiError;
 use engine::protocol::messages::corelog_node_stats::{CorelogNodeStatsRequest, CorelogNodeStatsResponse};
-use engine::protocol::{ApiError, ErrorCode};
 
 use super::cluster::authorize_cluster;
-use super::error_fields;
+use super::{error_fields, json_body};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::response_memory::wait_for_memory;
@@ -54,11 +54,7 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 }
 
 fn parse(body: &[u8]) -> Result<NodeStatsRequest, ApiError> {
-    let parsed =
-        Some(body).filter(|body| body.len() <= MAX_BODY_BYTES).and_then(|body| serde_json::from_slice(body).ok());
-    let NodeStatsRequest { max_topics, max_clients } = parsed.ok_or_else(|| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })?;
+    let NodeStatsRequest { max_topics, max_clients } = json_body::decode::<_, MAX_BODY_BYTES>(body)?;
     Ok(NodeStatsRequest { max_topics: max_topics.min(MAX_REPORT_ROWS), max_clients: max_clients.min(MAX_REPORT_ROWS) })
 }
 

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use engine::controller::operations::api::{MAX_REQUEST_BYTES, OperationsRequest};
+use engine::protocol::ApiError;
 use engine::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
-use engine::protocol::{ApiError, ErrorCode};
 
 use super::cluster::authorize_cluster;
-use super::error_fields;
+use super::{error_fields, json_body};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::Operation;
@@ -28,13 +28,7 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 async fn perform(broker: &Broker, context: &RequestContext, body: &[u8]) -> Result<String, ApiError> {
     // Alter implies Describe, so a client without any permission cannot make the broker parse its JSON.
     authorize_cluster(broker, context, Operation::Describe)?;
-    if body.len() > MAX_REQUEST_BYTES {
-        let reason = format!("The request has {} bytes, but at most {MAX_REQUEST_BYTES} are allowed.", body.len());
-        return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
-    }
-    let request: OperationsRequest = serde_json::from_slice(body).map_err(|_| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })?;
+    let request = json_body::decode::<OperationsRequest, MAX_REQUEST_BYTES>(body)?;
     let change = request.change();
     if change.is_some() {
         authorize_cluster(broker, context, Operation::Alter)?;

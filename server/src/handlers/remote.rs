@@ -4,16 +4,19 @@ use std::rc::Rc;
 
 use engine::metadata::acls::ResourceType;
 use engine::node::remote_admin::{Caller, RemoteRequest};
+use engine::protocol::ApiError;
 use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
-use engine::protocol::{ApiError, ErrorCode};
 
 use super::cluster::authorize_cluster;
-use super::error_fields;
+use super::{error_fields, json_body};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+
+/// The largest body of a client without Alter on the cluster. Its requests name at most one topic.
+const MAX_SMALL_BODY_BYTES: usize = 4 << 10;
 
 /// Handles one step of a `corelog remote` command. Status and verification need Describe on the cluster, and all other
 /// steps need Alter.
@@ -31,9 +34,12 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 async fn perform(broker: &Broker, context: &RequestContext, body: &[u8]) -> Result<Vec<u8>, ApiError> {
     // Alter implies Describe, so a client without any permission cannot make the broker parse its JSON.
     authorize_cluster(broker, context, Operation::Describe)?;
-    let request: RemoteRequest = serde_json::from_slice(body).map_err(|_| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })?;
+    let (request, _memory): (RemoteRequest, _) = if body.len() <= MAX_SMALL_BODY_BYTES {
+        (json_body::decode::<_, MAX_SMALL_BODY_BYTES>(body)?, None)
+    } else {
+        authorize_cluster(broker, context, Operation::Alter)?;
+        json_body::decode_large(broker, body).await.map(|(request, memory)| (request, Some(memory)))?
+    };
     if !request.is_description() {
         authorize_cluster(broker, context, Operation::Alter)?;
         changes::check_acls_are_current(context)?;

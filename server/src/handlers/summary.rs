@@ -6,12 +6,12 @@ use std::rc::Rc;
 use engine::io::YieldBudget;
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
+use engine::protocol::ApiError;
 use engine::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
-use engine::protocol::{ApiError, ErrorCode};
 use serde::Serialize;
 
 use super::cluster::authorize_cluster;
-use super::{error_fields, response_permit};
+use super::{error_fields, json_body, response_permit};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, is_subject_to_acls};
@@ -36,7 +36,7 @@ const MAX_GROUP_ID_BYTES: usize = 128 << 10;
 /// If the request is malformed.
 pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: CorelogSummaryRequest<'_> = context.decode()?;
-    let result = match parse(&request.body) {
+    let result = match json_body::decode::<_, MAX_BODY_BYTES>(&request.body) {
         Ok(request) => {
             Summarizer { broker, context, yield_budget: YieldBudget::new(broker.io()) }.respond(request).await
         }
@@ -45,14 +45,6 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let (error_code, error_message) = error_fields(&result);
     let body = result.as_deref().unwrap_or_default().into();
     context.respond(&CorelogSummaryResponse { error_code, error_message, body })
-}
-
-fn parse(body: &[u8]) -> Result<SummaryRequest, ApiError> {
-    let parsed =
-        Some(body).filter(|body| body.len() <= MAX_BODY_BYTES).and_then(|body| serde_json::from_slice(body).ok());
-    parsed.ok_or_else(|| {
-        ApiError::new(ErrorCode::InvalidRequest, "The broker does not know this request; use the broker's release.")
-    })
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {

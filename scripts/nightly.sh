@@ -8,6 +8,7 @@
 #   NODE_SEEDS     seeds per single-node simulation test (1000)
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
 #   COMBINED_SEEDS seeds of the workload that combines all features (1000)
+#   HTTP_REQUESTS  generated requests to the HTTP API (10000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
 #   BROKER         existing broker binary for flink, burrow, power-cut and large-machines (a new release build)
@@ -18,7 +19,7 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds combined-seeds large-failover fuzz faults
-  kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli deploy soak)
+  kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli http-requests deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -56,6 +57,10 @@ step_combined_seeds() {
   SEEDS=${COMBINED_SEEDS:-1000} cargo_test --package corelog --test simulation features_work_in_combination
 }
 step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
+step_http_requests() {
+  REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
+    cargo_test --package corelog --test process generated_http_requests
+}
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount

@@ -45,6 +45,8 @@ pub struct Client {
     pub peer: SocketAddr,
     /// The listener that accepted the connection.
     pub listener: Arc<Listener>,
+    /// The id of the node whose HTTP API has opened the connection for its caller.
+    gateway: Option<i32>,
     /// Identifies the connection within its core. Ids are never reused.
     pub connection_id: u64,
     /// Checksum of the partitions and offsets in the client's last Fetch that was redirected to a preferred read
@@ -66,7 +68,13 @@ pub struct Client {
 
 impl Client {
     /// Creates the unauthenticated client of a new connection.
-    pub fn new(peer: SocketAddr, listener: Arc<Listener>, connection_id: u64, now: Instant) -> Client {
+    pub fn new(
+        peer: SocketAddr,
+        listener: Arc<Listener>,
+        gateway: Option<i32>,
+        connection_id: u64,
+        now: Instant,
+    ) -> Client {
         let address = peer.ip().to_canonical();
         Client {
             principal: OnceCell::new(),
@@ -76,6 +84,7 @@ impl Client {
             host: address.to_string(),
             peer,
             listener,
+            gateway,
             connection_id,
             last_redirect: Cell::new(0),
             is_consumer: Cell::new(false),
@@ -135,6 +144,7 @@ impl Client {
             principal: self.principal.get().map(Rc::as_ref),
             peer: self.peer,
             listener: self.listener.config.name(),
+            gateway: self.gateway,
         }
     }
 

@@ -153,7 +153,7 @@ pub struct Serve {
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
     /// Whether the --metrics address serves the web console and the admin API. read-only rejects all changes, including
-    /// new records [default: on]
+    /// new records [default: on, but beyond loopback only for callers who log in]
     #[arg(long, value_name = "on|read-only|off")]
     console: Option<String>,
     /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses, localhost
@@ -305,6 +305,8 @@ pub struct MetricsAddress {
 pub struct ConsoleConfig {
     /// The value of `--console`.
     pub mode: ConsoleMode,
+    /// Whether `--console` was given. Only then are anonymous callers admitted on an address beyond loopback.
+    pub is_explicit: bool,
     /// The DNS names, in lower case, that the Host header of a request without TLS may have.
     pub hosts: Vec<String>,
 }
@@ -570,7 +572,11 @@ impl Serve {
         let own = self.metrics.as_deref().and_then(listeners::parse_address).map(|(host, _)| host);
         let advertised = listeners.iter().map(|listener| listener.advertised.host.as_str());
         let hosts = self.console_host.iter().map(|host| host.trim()).chain(own).chain(advertised).chain(["localhost"]);
-        Ok(ConsoleConfig { mode, hosts: hosts.map(str::to_ascii_lowercase).collect() })
+        Ok(ConsoleConfig {
+            mode,
+            is_explicit: self.console.is_some(),
+            hosts: hosts.map(str::to_ascii_lowercase).collect(),
+        })
     }
 
     /// Adds the default listener if there is none. It is on loopback, except in a container whose only network setting

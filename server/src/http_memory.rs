@@ -3,8 +3,13 @@
 //! The budget is an eighth of `--memory`, and nothing is set aside while it is unused. Each shard reserves its part of
 //! the recent peak in the class `Http`, which makes its cache of recent batches smaller.
 
+mod request;
+
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+
+pub use self::request::Measured;
+pub(crate) use self::request::RequestMemory;
 
 const MEMORY_DIVISOR: u64 = 8;
 /// The smallest limit, with which a node of the smallest size can still show a page of records.
@@ -67,7 +72,7 @@ impl HttpMemory {
     }
 }
 
-/// Bytes of the budget, which return to it on drop. The threads of one request share a charge.
+/// Bytes of the budget, which return to it on drop.
 pub(crate) struct Charge {
     memory: Arc<HttpMemory>,
     bytes: AtomicUsize,

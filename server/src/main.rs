@@ -16,8 +16,8 @@ use corelog::cli::{self, Cli, Command, with_period};
 use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
-use corelog::host::{Host, checks, cpus};
-use corelog::http_memory::HttpMemory;
+use corelog::host::{Host, checks, cpus, user};
+use corelog::http_memory::{HttpMemory, Measured};
 use corelog::logging::LevelControl;
 use corelog::remote_store::RemoteStore;
 use corelog::security::audit::{Actor, Audit};
@@ -35,7 +35,7 @@ use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: Measured<Allocator> = Measured(Allocator);
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
@@ -57,6 +57,7 @@ fn main() -> ExitCode {
 
 /// Runs the node, or only checks its configuration.
 fn serve(flags: Serve) -> Result<(), String> {
+    user::make_new_files_private();
     let hangups = Hangups::catch();
     let file = flags.read_file();
     // An error in the file is reported further down, in the log format that the flags select.
@@ -188,7 +189,7 @@ fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Sec
     if let Some(cluster) = &settings.cluster {
         let audit = security.audit.clone();
         cluster.trust.set_failure_callback(move |peer, reason| {
-            let actor = Actor { principal: None, peer, listener: CLUSTER_LISTENER };
+            let actor = Actor { principal: None, peer, listener: CLUSTER_LISTENER, gateway: None };
             audit.record_auth_failure(uring::wall_clock_ms(), &actor, "TLS", reason);
         });
     }

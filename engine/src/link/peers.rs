@@ -429,7 +429,7 @@ impl<M: PeerMessage> Peers<M> {
     ///   core.
     async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<Handover> {
         let (io, stream) = (&self.io, &accepted.stream);
-        connection::with_timeout(io, LINK_TIMEOUT, self.trust.authenticate(stream))
+        connection::with_timeout(io, LINK_TIMEOUT, self.trust.admit(io, stream, address))
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
         let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;

@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
-use crate::io::Stream;
+use crate::io::{Io, Stream};
 
 /// The DNS name that every node certificate must have as a subject alternative name, regardless of the node's address.
 pub const NODE_NAME: &str = "corelog-node";
@@ -24,7 +24,11 @@ pub struct Trust {
     configs: Arc<Mutex<Option<Configs>>>,
     on_failure: Arc<OnceLock<FailureCallback>>,
     node_check: Arc<OnceLock<NodeCheck>>,
+    address_check: Arc<OnceLock<AddressCheck>>,
 }
+
+/// Decides whether an inbound connection from an address is that of a node. The error gives the reason why it is not.
+type AddressCheck = Arc<dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync>;
 
 /// Decides whether a verified certificate is that of a node. The error gives the reason why it is not.
 type NodeCheck = Box<dyn Fn(&CertificateDer<'_>) -> Result<(), String> + Send + Sync>;
@@ -68,6 +72,26 @@ impl Trust {
         check: impl Fn(&CertificateDer<'_>) -> Result<(), String> + Send + Sync + 'static,
     ) {
         assert!(self.node_check.set(Box::new(check)).is_ok(), "a check of node certificates is already registered");
+    }
+
+    /// Admits only the inbound connections whose peer address passes `check`, which may block.
+    ///
+    /// # Panics
+    /// Panics if a check is already registered.
+    pub fn admit_peers_with(&self, check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static) {
+        assert!(self.address_check.set(Arc::new(check)).is_ok(), "a check of peer addresses is already registered");
+    }
+
+    /// Authenticates the peer of an inbound connection from `address`.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the peer fails authentication.
+    pub(super) async fn admit(&self, io: &Io, stream: &Stream, address: SocketAddr) -> io::Result<()> {
+        if let Some(check) = self.address_check.get().cloned() {
+            let checked = io.spawn_blocking(move || check(address)).await?;
+            checked.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
+        }
+        self.authenticate(stream).await
     }
 
     /// Checks that `certificate` identifies a node, provided that a trusted CA has signed it.

@@ -373,9 +373,12 @@ impl Core {
                     .into_iter()
                     .for_each(|stream| self.send(route.to as usize, Message::Stream(peer, stream)));
             }
-            MemberEvent::Stream(Handover::Gateway(_), stream) if self.shards() > 0 => {
+            MemberEvent::Stream(Handover::Gateway(sender), stream) if self.shards() > 0 => {
                 let shard = self.io().random_u64() as usize % self.shards();
-                stream.detach().into_iter().for_each(|stream| self.hand_over(shard, stream, Origin::Gateway));
+                stream
+                    .detach()
+                    .into_iter()
+                    .for_each(|stream| self.hand_over(shard, stream, Origin::Gateway(sender.node_id)));
             }
             MemberEvent::Stream(.., stream) => stream.shutdown(),
         }

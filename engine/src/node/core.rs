@@ -104,9 +104,9 @@ pub enum Message {
 pub enum Origin {
     /// A listener has accepted the connection.
     Listener(Accepted),
-    /// The HTTP API of this node, or of another authenticated node, has opened the connection. It is trusted to name
-    /// its caller.
-    Gateway,
+    /// The HTTP API of the node with this id has opened the connection. That is this node or an authenticated one, so
+    /// it is trusted to name its caller.
+    Gateway(i32),
 }
 
 /// A client and its listener.

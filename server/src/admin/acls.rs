@@ -110,6 +110,8 @@ impl AdminClient {
         };
         self.read(Target::Any, &request, 1..=3, |response| {
             check_error(response.error_code, response.error_message.as_deref()).map_err(explain)?;
+            let resources = response.resources.iter().map(|it| (&*it.resource_name, it.acls.len()));
+            self.reserve_entries(resources, 3 * size_of::<Acl>())?;
             let acls = response.resources.iter().flat_map(|resource| {
                 resource.acls.iter().map(|it| Acl {
                     principal: it.principal.to_string(),

@@ -71,7 +71,7 @@ impl AdminClient {
             &|| json("features.json", self.features()),
             &|| json("topics.json", self.topics()),
             &|| json("topic-configs.json", self.changed_topic_configs()),
-            &|| json("groups.json", self.group_names().and_then(|names| self.describe_groups(&names))),
+            &|| json("groups.json", self.group_names().and_then(|names| Ok(self.describe_groups(&names)?.groups))),
             &|| json("transactions.json", self.transactions(false)),
             &|| json("operations.json", controller().and_then(|()| self.operations())),
             &|| json("balance.json", controller().and_then(|()| self.balance())),

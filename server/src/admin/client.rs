@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use super::clock::{Backoff, now};
 use super::connection::{Connection, Connector, Frame, Tool, Versions, api_versions_request, versions_in};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
-use crate::http_memory::Charge;
+use crate::http_memory::RequestMemory;
 
 /// The time limit for connecting and logging in to a broker when the client can try another one, or do without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -35,6 +35,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an operation waits for other operations to release memory.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// The memory for sending a request and reading a small response.
+const REQUEST_BYTES: usize = 96 << 10;
+/// The memory for a response, its decoded form and the values that are derived from it, as a multiple of its size.
+const RESPONSE_FACTOR: usize = 8;
 /// The memory for a Fetch response, as a multiple of its size: the frame, and a copy of its batches.
 const FETCH_FACTOR: usize = 2;
 /// A response up to this size needs no reservation. The outcome of a change therefore never depends on free memory.
@@ -73,8 +77,8 @@ enum Effect {
 pub(crate) struct AdminClient {
     connections: Arc<ConnectionPool>,
     timeout: Duration,
-    /// The charge for everything that the client reads, and its size as a multiple of the responses. `None` for no limit.
-    memory: Option<(Arc<Charge>, usize)>,
+    /// How long [`AdminClient::reserve`] waits.
+    memory_wait: Duration,
 }
 
 /// The connections of one identity to one cluster. Several clients can share them.
@@ -104,33 +108,39 @@ struct Pool {
 impl AdminClient {
     /// Creates a client. `timeout` limits each request with its retries.
     pub(crate) fn new(connections: Arc<ConnectionPool>, timeout: Duration) -> AdminClient {
-        AdminClient { connections, timeout, memory: None }
+        AdminClient { connections, timeout, memory_wait: MEMORY_WAIT }
     }
 
-    /// Returns a client with the same connections and memory, and at most this timeout.
+    /// Returns a client with the same connections, and at most this timeout.
     pub(crate) fn with_timeout(&self, timeout: Duration) -> AdminClient {
         AdminClient { timeout: timeout.min(self.timeout), ..self.clone() }
     }
 
-    /// Makes the client add `factor` times the size of each response to `charge`, to cover the values that are derived
-    /// from the response. An operation that does not fit fails with [`ErrorKind::Overloaded`].
-    pub(crate) fn with_memory(self, charge: Arc<Charge>, factor: usize) -> AdminClient {
-        AdminClient { memory: Some((charge, factor)), ..self }
+    /// Returns a client with the same connections that does not wait for memory.
+    pub(super) fn without_memory_wait(&self) -> AdminClient {
+        AdminClient { memory_wait: Duration::ZERO, ..self.clone() }
     }
 
-    /// Reserves memory until the client's charge is dropped or [`AdminClient::release_to`] is called.
+    /// Reserves the memory for this thread's next step, if the thread works for an HTTP request. The reservation
+    /// replaces the previous one, since [`RequestMemory`] measures the allocations of the earlier steps.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Overloaded`] if the request does not fit.
     pub(crate) fn reserve(&self, bytes: usize) -> AdminResult<()> {
-        let Some((charge, _)) = self.memory.as_ref().filter(|(charge, _)| !charge.try_grow(bytes)) else {
-            return Ok(());
-        };
-        let (can_fit, mut backoff) =
-            (charge.bytes().saturating_add(bytes) <= charge.limit(), Backoff::new(MEMORY_WAIT));
+        RequestMemory::with_current(|memory| memory.map_or(Ok(()), |memory| self.reserve_in(memory, bytes)))
+    }
+
+    fn reserve_in(&self, memory: &RequestMemory, bytes: usize) -> AdminResult<()> {
+        let Err(needed) = memory.try_reserve(bytes) else { return Ok(()) };
+        let can_fit = needed <= memory.limit();
+        let mut backoff = Backoff::new(self.memory_wait);
         while can_fit && backoff.wait() {
-            if charge.try_grow(bytes) {
+            if memory.try_reserve(bytes).is_ok() {
                 return Ok(());
             }
         }
-        let (limit, remedy) = (charge.limit() >> 20, if can_fit { "Try again" } else { "Use the corelog command" });
+        let limit = memory.limit() >> 20;
+        let remedy = if can_fit { "Try again" } else { "Use the corelog command" };
         let message = format!(
             "The request does not fit into the {limit} MiB of memory that this node has for HTTP requests. {remedy}, or \
              raise --memory"
@@ -138,29 +148,19 @@ impl AdminClient {
         Err(AdminError::new(ErrorKind::Overloaded, message))
     }
 
-    /// Reserves the memory for `copies` copies of the name of `topic` in each of `partitions` partitions. A response has
-    /// the name only once, so its size does not cover them.
-    pub(super) fn reserve_names(&self, topic: &str, partitions: usize, copies: usize) -> AdminResult<()> {
-        self.reserve(topic.len() * partitions * copies)
-    }
-
-    /// Returns the bytes that the client has reserved.
-    pub(crate) fn reserved(&self) -> usize {
-        self.memory.as_ref().map_or(0, |(charge, _)| charge.bytes())
-    }
-
-    /// Releases all but `bytes` of the reserved memory, after the values that it covered were dropped.
-    pub(crate) fn release_to(&self, bytes: usize) {
-        self.memory.iter().for_each(|(charge, _)| charge.shrink_to(bytes));
+    /// Reserves the memory for entries of `entry_bytes` that each have a copy of a name. `lists` has each name with its
+    /// number of entries. A response has the name only once, so its size does not cover them.
+    pub(super) fn reserve_entries<'n>(
+        &self,
+        lists: impl IntoIterator<Item = (&'n str, usize)>,
+        entry_bytes: usize,
+    ) -> AdminResult<()> {
+        self.reserve(lists.into_iter().map(|(name, entries)| (name.len() + entry_bytes) * entries).sum())
     }
 
     fn reserve_response(&self, api: ApiKey, bytes: usize) -> AdminResult<()> {
-        match &self.memory {
-            Some((_, factor)) if bytes > SMALL_RESPONSE_BYTES => {
-                self.reserve(bytes.saturating_mul(if api == ApiKey::Fetch { FETCH_FACTOR } else { *factor }))
-            }
-            _ => Ok(()),
-        }
+        let factor = if api == ApiKey::Fetch { FETCH_FACTOR } else { RESPONSE_FACTOR };
+        if bytes > SMALL_RESPONSE_BYTES { self.reserve(bytes.saturating_mul(factor)) } else { Ok(()) }
     }
 
     /// Returns true if the client works for a caller of the HTTP API.
@@ -335,6 +335,7 @@ impl AdminClient {
         deadline: Instant,
         is_sent: &mut bool,
     ) -> AdminResult<Frame> {
+        self.reserve(REQUEST_BYTES)?;
         let mut connection = match self.address_of(target, deadline)? {
             Some(address) => self.connect(&address, deadline.min(now() + PROBE_TIMEOUT))?,
             None => self.connect_to_any(deadline)?,

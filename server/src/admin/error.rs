@@ -5,6 +5,9 @@ use serde::{Serialize, Serializer};
 
 pub(crate) type AdminResult<T> = Result<T, AdminError>;
 
+/// The longest name for which a similar one is suggested.
+const MAX_TYPED_NAME_BYTES: usize = 256;
+
 /// The class of a failure. Each class corresponds to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -164,6 +167,10 @@ pub(crate) fn check_resource(api: ApiKey, name: &str, code: i16, message: Option
 
 /// Returns " Did you mean X?" for the candidate that is closest to a misspelled `name`, or an empty string.
 pub(crate) fn did_you_mean<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
+    // The distance takes time in proportion to the product of both lengths.
+    if name.len() > MAX_TYPED_NAME_BYTES {
+        return String::new();
+    }
     let (wanted, max_distance) = (name.to_lowercase(), (name.len() / 3).clamp(1, 3));
     let distances = candidates.into_iter().filter(|it| *it != name && it.len().abs_diff(name.len()) <= max_distance);
     let closest = distances.map(|it| (strsim::osa_distance(&wanted, &it.to_lowercase()), it)).min();

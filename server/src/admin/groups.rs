@@ -2,6 +2,9 @@
 //!
 //! A description takes three steps, each batched per broker: the coordinators give the members, then the offsets, and
 //! then the lag.
+//!
+//! Invariant: a group that does not fit into the memory for an HTTP request is left out of a list with a warning. It
+//! does not affect the other groups.
 
 mod lag;
 mod members;
@@ -9,19 +12,27 @@ mod offsets;
 pub(crate) mod seek;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use engine::protocol::messages::list_groups::ListGroupsRequest;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 pub(crate) use self::lag::LagTrend;
+use super::clock::now;
+use super::metadata::as_value;
 use super::routing::omitted;
 use super::{
     AdminClient, AdminError, AdminResult, CoordinatorType, ErrorKind, Results, Target, TopicPartition, check_error,
     did_you_mean, in_parallel,
 };
+use crate::http_memory::RequestMemory;
 
 /// The most groups in one request. It limits the size of a response.
 const MAX_GROUPS: usize = 500;
+/// The memory of a partition in a list, without the name of its topic.
+const PARTITION_BYTES: usize = size_of::<(TopicPartition, GroupPartition)>();
+/// The descriptions that an HTTP request keeps may take the memory for HTTP divided by this number.
+const KEPT_MEMORY_DIVISOR: usize = 8;
 
 /// The protocol of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -36,9 +47,9 @@ pub(crate) enum GroupKind {
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct GroupList {
+pub(crate) struct GroupList<T = GroupSummary> {
     /// Sorted by name.
-    pub groups: Vec<GroupSummary>,
+    pub groups: Vec<T>,
     /// Why groups are missing from the list.
     pub warnings: Vec<String>,
 }
@@ -93,7 +104,9 @@ pub(crate) struct GroupDescription {
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupMember {
-    pub id: String,
+    #[serde(serialize_with = "as_value")]
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub id: Arc<str>,
     pub instance_id: Option<String>,
     pub client_id: String,
     pub host: String,
@@ -129,12 +142,18 @@ pub(crate) struct GroupPartition {
     /// How near the first unconsumed record is to deletion. At 1, it is past a retention limit.
     pub retention_ratio: Option<f64>,
     /// The id of the member that has the partition; in a share group, of the first such member.
-    pub member: Option<String>,
+    #[serde(serialize_with = "as_optional_text")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub member: Option<Arc<str>>,
     /// Why the lag is unknown.
     pub error: Option<String>,
     /// The text that the consumer has committed with the offset.
     #[serde(skip)]
     pub metadata: String,
+}
+
+fn as_optional_text<S: Serializer>(text: &Option<Arc<str>>, serializer: S) -> Result<S::Ok, S::Error> {
+    text.as_deref().serialize(serializer)
 }
 
 impl GroupPartition {
@@ -149,6 +168,22 @@ impl GroupDescription {
         self.partitions.iter().any(|it| it.is_age_estimate && it.age_ms == self.age_ms)
     }
 
+    /// Estimates the memory that the description occupies.
+    fn memory_bytes(&self) -> usize {
+        let partition_bytes = |it: &GroupPartition| {
+            PARTITION_BYTES + it.topic.len() + it.metadata.len() + it.error.as_ref().map_or(0, String::len)
+        };
+        let member_bytes = |it: &GroupMember| {
+            let topics = it.assignment.iter().map(|(topic, indexes)| topic.len() + size_of_val(&indexes[..]));
+            let text_bytes = it.id.len() + it.client_id.len() + it.instance_id.as_ref().map_or(0, String::len);
+            // The smallest map takes the memory of eleven topics.
+            (11 + it.assignment.len()) * size_of::<(String, Vec<i32>)>() + text_bytes + topics.sum::<usize>()
+        };
+        let lists = self.partitions.iter().map(partition_bytes).chain(self.members.iter().map(member_bytes));
+        let text_bytes = self.name.len() + self.protocol_type.len() + self.assignor.len();
+        size_of::<GroupDescription>() + text_bytes + lists.sum::<usize>()
+    }
+
     /// Sets the partitions: those in `positions`, and those that are assigned without an offset.
     fn set_partitions(&mut self, mut positions: BTreeMap<TopicPartition, GroupPartition>) {
         for member in &self.members {
@@ -161,11 +196,12 @@ impl GroupDescription {
         }
         let named = |(id, it): (TopicPartition, _)| GroupPartition { topic: id.topic, partition: id.partition, ..it };
         self.partitions = positions.into_iter().map(named).collect();
+        self.partitions.shrink_to_fit();
     }
 
     pub(crate) fn into_summary(self) -> GroupSummary {
-        let mut topics: Vec<String> = self.partitions.iter().map(|it| it.topic.clone()).collect();
-        topics.dedup();
+        let topics = self.partitions.chunk_by(|one, next| one.topic == next.topic);
+        let topics = topics.map(|partitions| partitions[0].topic.clone()).collect();
         let is_age_estimate = self.is_age_estimate();
         let GroupDescription { name, kind, state, members, lag, not_started, age_ms, error, .. } = self;
         GroupSummary {
@@ -183,6 +219,16 @@ impl GroupDescription {
     }
 }
 
+/// The groups that are missing from a list, by the reason.
+type Failures = BTreeMap<String, Vec<String>>;
+
+fn describe_failures(failures: Failures, effect: &str) -> impl Iterator<Item = String> {
+    failures.into_iter().map(move |(reason, names)| match &names[..] {
+        [name] => format!("Group {name} is {effect}: {reason}"),
+        _ => format!("{} groups, such as {}, are {effect}: {reason}", names.len(), names[0]),
+    })
+}
+
 impl AdminClient {
     /// Returns the sorted ids of the groups on the brokers that respond.
     pub(crate) fn group_names(&self) -> AdminResult<Vec<String>> {
@@ -197,27 +243,88 @@ impl AdminClient {
 
     /// Lists the named groups. The list's warnings begin with `warnings`.
     pub(crate) fn summarize_groups(&self, names: &[String], mut warnings: Vec<String>) -> AdminResult<GroupList> {
-        let (mut groups, mut failures) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+        let mut groups = Vec::new();
+        let mut failures = Failures::new();
+        self.visit_groups(names, |name, result| match result {
+            Ok(group) => groups.push(group.into_summary()),
+            Err(error) if error.kind == ErrorKind::NotFound => {}
+            Err(error) => failures.entry(error.message).or_default().push(name),
+        })?;
+        warnings.extend(describe_failures(failures, "not listed"));
+        Ok(GroupList { groups, warnings })
+    }
+
+    /// Describes those of the named groups whose coordinator responds, without their trends. If their descriptions do
+    /// not fit into the memory for an HTTP request, the largest are left out with a warning.
+    pub(crate) fn describe_groups(&self, names: &[String]) -> AdminResult<GroupList<GroupDescription>> {
+        let limit = RequestMemory::with_current(|memory| memory.map_or(usize::MAX, RequestMemory::limit));
+        let mut by_size = BTreeMap::new();
+        let mut kept_bytes = 0;
+        let mut failures = Failures::new();
+        self.visit_groups(names, |name, result| {
+            match result {
+                Ok(group) => {
+                    kept_bytes += group.memory_bytes();
+                    by_size.insert((group.memory_bytes(), name), group);
+                }
+                Err(error) if error.kind == ErrorKind::Overloaded => {
+                    failures.entry(error.message).or_default().push(name)
+                }
+                Err(_) => {}
+            }
+            while kept_bytes > limit / KEPT_MEMORY_DIVISOR
+                && let Some(((bytes, name), _)) = by_size.pop_last()
+            {
+                kept_bytes -= bytes;
+                let reason = "The groups do not all fit into the memory that this node has for HTTP requests. Use the \
+                              corelog command, or raise --memory.";
+                failures.entry(reason.to_owned()).or_default().push(name);
+            }
+        })?;
+        let mut groups = Vec::from_iter(by_size.into_values());
+        groups.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        Ok(GroupList { groups, warnings: describe_failures(failures, "left out").collect() })
+    }
+
+    /// Calls `visit` with each of the named groups and its lag. Groups that do not fit into the memory together are
+    /// split in halves, until a single group fails.
+    fn visit_groups(
+        &self,
+        names: &[String],
+        mut visit: impl FnMut(String, AdminResult<GroupDescription>),
+    ) -> AdminResult<()> {
+        let hurried = self.without_memory_wait();
+        let deadline = now() + self.timeout();
+        let mut parts = vec![names];
+        while let Some(names) = parts.pop() {
+            let admin = if names.len() == 1 && now() < deadline { self } else { &hurried };
+            match (admin.measured_groups(names), names) {
+                (Ok(groups), _) => groups.into_iter().for_each(|(name, result)| visit(name, result)),
+                (Err(error), [name]) if error.kind == ErrorKind::Overloaded => visit(name.clone(), Err(error)),
+                (Err(error), [_, _, ..]) if error.kind == ErrorKind::Overloaded => {
+                    let (first, second) = names.split_at(names.len() / 2);
+                    parts.extend([second, first]);
+                }
+                (Err(error), _) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns each group with its lag. Fails as a whole if any group has found too little memory.
+    fn measured_groups(&self, names: &[String]) -> AdminResult<Results<String, GroupDescription>> {
+        let mut results = Results::new();
+        let mut groups = Vec::new();
         for (name, result) in self.group_positions(names)? {
             match result {
                 Ok(group) => groups.push(group),
-                Err(error) if error.kind == ErrorKind::NotFound => {}
-                Err(error) => failures.entry(error.message).or_default().push(name),
+                Err(error) if error.kind == ErrorKind::Overloaded => return Err(error),
+                Err(error) => drop(results.insert(name, Err(error))),
             }
         }
-        warnings.extend(failures.into_iter().map(|(message, names)| match &names[..] {
-            [name] => format!("Group {name} is not listed: {message}"),
-            _ => format!("{} groups, such as {}, are not listed: {message}", names.len(), names[0]),
-        }));
         self.measure_lag(&mut groups)?;
-        Ok(GroupList { groups: groups.into_iter().map(GroupDescription::into_summary).collect(), warnings })
-    }
-
-    /// Describes those of the named groups whose coordinator responds, without their trends.
-    pub(crate) fn describe_groups(&self, names: &[String]) -> AdminResult<Vec<GroupDescription>> {
-        let mut groups = Vec::from_iter(self.group_positions(names)?.into_values().flatten());
-        self.measure_lag(&mut groups)?;
-        Ok(groups)
+        results.extend(groups.into_iter().map(|group| (group.name.clone(), Ok(group))));
+        Ok(results)
     }
 
     /// Describes one group, with the trend of its lag if the coordinator knows it. If the group does not exist, the
@@ -277,15 +384,12 @@ impl AdminClient {
     }
 
     /// Returns each group with its members and offsets, but without its lag.
-    pub(crate) fn group_positions(&self, names: &[String]) -> AdminResult<Results<String, GroupDescription>> {
+    fn group_positions(&self, names: &[String]) -> AdminResult<Results<String, GroupDescription>> {
         self.per_coordinator(CoordinatorType::Group, names.iter().cloned(), |broker, names| {
             let mut all = Results::new();
             for names in names.chunks(MAX_GROUPS) {
                 let mut groups = self.group_members(broker, names)?;
                 self.add_offsets(broker, &mut groups)?;
-                if self.is_for_http() {
-                    self.deny_hidden_assignments(&mut groups)?;
-                }
                 all.append(&mut groups);
             }
             Ok(all)

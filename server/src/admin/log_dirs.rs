@@ -49,8 +49,8 @@ impl AdminClient {
         });
         self.read(Target::Broker(broker), &DescribeLogDirsRequest { topics }, 1..=4, |response| {
             check_error(response.error_code, None)?;
-            let mut topics = response.results.iter().flat_map(|dir| &dir.topics);
-            topics.try_for_each(|topic| self.reserve_names(&topic.name, topic.partitions.len(), 1))?;
+            let topics = response.results.iter().flat_map(|dir| &dir.topics);
+            self.reserve_entries(topics.map(|it| (&*it.name, it.partitions.len())), 2 * size_of::<ReplicaInfo>())?;
             let dirs = response.results.iter().map(|dir| {
                 let replicas = dir.topics.iter().flat_map(|topic| {
                     topic.partitions.iter().map(|it| ReplicaInfo {

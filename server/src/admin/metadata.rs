@@ -1,6 +1,7 @@
 //! The brokers, topics and reassignments of a cluster.
 
 use std::fmt;
+use std::sync::Arc;
 
 use engine::metadata::brokers::address;
 use engine::metadata::partitions::is_under_replicated;
@@ -81,6 +82,11 @@ pub(crate) struct TopicInfo {
 /// Serializes a value as the string that it displays.
 pub(crate) fn as_text<S: Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(value)
+}
+
+/// Serializes a shared value as the value itself.
+pub(super) fn as_value<S: Serializer, T: Serialize + ?Sized>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
+    T::serialize(value, serializer)
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -214,10 +220,9 @@ impl AdminClient {
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
         self.read(Target::Any, &request, METADATA_VERSIONS, |response| {
             response.brokers.iter().for_each(|it| self.learn_address(it.node_id, &it.host, it.port));
-            // Callers keep the partitions as the keys of a few maps.
-            for topic in &response.topics {
-                self.reserve_names(topic.name.as_deref().unwrap_or_default(), topic.partitions.len(), 3)?;
-            }
+            // Callers keep the partitions as the keys of a map.
+            let topics = response.topics.iter().map(|it| (it.name.as_deref().unwrap_or_default(), it.partitions.len()));
+            self.reserve_entries(topics, size_of::<PartitionInfo>())?;
             Ok(response.topics.into_iter().map(TopicInfo::from_response).collect())
         })
     }
@@ -227,6 +232,8 @@ impl AdminClient {
         let request = ListPartitionReassignmentsRequest { timeout_ms: self.timeout_ms(), topics: None };
         self.read(Target::Any, &request, 0..=0, |response| {
             check_error(response.error_code, response.error_message.as_deref())?;
+            let topics = response.topics.iter().map(|it| (&*it.name, it.partitions.len()));
+            self.reserve_entries(topics, size_of::<Reassignment>())?;
             let mut all = Vec::new();
             for topic in response.topics {
                 all.extend(topic.partitions.into_iter().map(|it| Reassignment {

@@ -11,6 +11,7 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::Backoff;
 use super::error::{AdminError, AdminResult, ErrorKind, check_resource};
 use super::metadata::TopicPartition;
+use crate::http_memory::RequestMemory;
 
 /// The outcome for each partition, group or broker of a batched operation.
 pub(crate) type Results<K, T> = BTreeMap<K, AdminResult<T>>;
@@ -34,13 +35,16 @@ pub(crate) fn in_parallel<K: Ord + Send, T: Send>(
     let (threads, queue) = (keys.len().min(MAX_THREADS), Mutex::new(keys.into_iter()));
     let next = || queue.lock().expect("the queue's lock is not poisoned").next();
     let drain = || std::iter::from_fn(&next).map(|key| (work(&key), key)).collect::<Vec<_>>();
-    std::thread::scope(|scope| {
-        // If the process may not have more threads, those that exist do all the work.
-        let others: Vec<_> =
-            (1..threads).map_while(|_| std::thread::Builder::new().spawn_scoped(scope, drain).ok()).collect();
-        let own = drain();
-        let others = others.into_iter().flat_map(|thread| thread.join().expect("the work does not panic"));
-        others.chain(own).map(|(value, key)| (key, value)).collect()
+    RequestMemory::with_current(|memory| {
+        let help = || memory.map_or_else(drain, |memory| memory.measure(drain));
+        std::thread::scope(|scope| {
+            // If the process may not have more threads, those that exist do all the work.
+            let others: Vec<_> =
+                (1..threads).map_while(|_| std::thread::Builder::new().spawn_scoped(scope, help).ok()).collect();
+            let own = drain();
+            let others = others.into_iter().flat_map(|thread| thread.join().expect("the work does not panic"));
+            others.chain(own).map(|(value, key)| (key, value)).collect()
+        })
     })
 }
 
@@ -57,12 +61,10 @@ impl AdminClient {
         let mut bytes = 0;
         let reserve = |partition: TopicPartition| {
             bytes += (partition.topic.len() + ROUTE_BYTES) * ROUTE_COPIES;
-            self.reserve((partition.topic.len() + ROUTE_BYTES) * ROUTE_COPIES).map(|()| partition)
+            self.reserve(bytes).map(|()| partition)
         };
         let partitions: AdminResult<Vec<_>> = partitions.into_iter().map(reserve).collect();
-        let results = self.per_broker(partitions?, |pending| self.leaders(pending), send);
-        self.release_to(self.reserved().saturating_sub(bytes));
-        results
+        self.per_broker(partitions?, |pending| self.leaders(pending), send)
     }
 
     /// Like [`AdminClient::per_leader`], for the coordinators of groups or transactional ids.
@@ -96,7 +98,6 @@ impl AdminClient {
     /// Returns the id of the leader of each partition.
     pub(crate) fn leaders(&self, partitions: &[TopicPartition]) -> AdminResult<Results<TopicPartition, i32>> {
         let names: BTreeSet<&str> = partitions.iter().map(|it| it.topic.as_str()).collect();
-        let reserved = self.reserved();
         let topics = self.find_topics(&Vec::from_iter(names))?;
         let leader = |it: &TopicPartition| {
             let topic = topics.get(&it.topic).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
@@ -105,10 +106,7 @@ impl AdminClient {
                 .leader
                 .ok_or_else(|| AdminError::from_code(ErrorCode::LeaderNotAvailable, None))
         };
-        let leaders = partitions.iter().map(|it| (it.clone(), leader(it))).collect();
-        drop(topics);
-        self.release_to(reserved);
-        Ok(leaders)
+        Ok(partitions.iter().map(|it| (it.clone(), leader(it))).collect())
     }
 
     fn per_broker<K: Ord + Clone + Sync + Send, T: Send>(

@@ -225,14 +225,13 @@ impl AdminClient {
             }
         };
         pacer.note_withheld(&reader);
-        let (before, mut merge, reserved) =
-            (BTreeMap::from_iter(reader.remaining()), Merge::new(limits.records), self.reserved());
+        let before = BTreeMap::from_iter(reader.remaining());
+        let mut merge = Merge::new(limits.records);
         while !reader.is_finished() {
             let polled = reader.poll(POLL_BYTES)?;
             let has_time = pacer.has_time_after(&polled);
             polled.records.into_iter().for_each(|record| merge.add(record));
             merge.stops.keys().for_each(|partition| reader.stop(*partition));
-            self.release_to(reserved + merge.selection.bytes);
             if !has_time {
                 break;
             }
@@ -266,7 +265,8 @@ impl AdminClient {
             RecordReader::of_topic(self, topic, ReadOptions { from, until: Some(Position::Latest), ..options })?;
         pacer.note_withheld(&reader);
         let offsets = |reader: &RecordReader<'_>| offsets_in(reader.remaining().map(|(_, range)| range));
-        let (before, mut selection, reserved) = (offsets(&reader), Selection::new(limits.records), self.reserved());
+        let before = offsets(&reader);
+        let mut selection = Selection::new(limits.records);
         while !reader.is_finished() {
             let polled = reader.poll(POLL_BYTES)?;
             let has_time = pacer.has_time_after(&polled);
@@ -274,7 +274,6 @@ impl AdminClient {
                 let (timestamp, partition, offset) = position_of(&record);
                 selection.add((timestamp.saturating_neg(), partition, offset.saturating_neg()), record, drop);
             }
-            self.release_to(reserved + selection.bytes);
             if !has_time {
                 break;
             }

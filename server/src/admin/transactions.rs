@@ -12,6 +12,7 @@
 //! 3. No ACL hides a transactional id from the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use engine::coordinator::CoordinatorKind;
 use engine::protocol::messages::describe_acls::DescribeAclsRequest;
@@ -29,7 +30,7 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::{Backoff, wall_clock_ms};
 use super::connection::random_bytes;
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource, did_you_mean};
-use super::metadata::TopicPartition;
+use super::metadata::{TopicPartition, as_value};
 use super::offsets::OffsetSpec;
 use super::routing::{MAX_BATCH, Results, in_parallel, omitted};
 use super::units::count;
@@ -111,7 +112,8 @@ pub(crate) struct OpenTransaction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Owner {
-    Coordinator(Transaction),
+    /// All partitions of a transaction share its description, which lists them all.
+    Coordinator(#[serde(serialize_with = "as_value")] Arc<Transaction>),
     Hanging,
     /// The transaction may hang, but the evidence is incomplete for this reason.
     Unknown(String),
@@ -191,6 +193,11 @@ impl AdminClient {
         for ids in ids.chunks(MAX_BATCH) {
             let transactional_ids = ids.iter().map(|id| id.as_str().into()).collect();
             self.read(target, &DescribeTransactionsRequest { transactional_ids }, 0..=0, |response| {
+                let topics = response.transaction_states.iter().flat_map(|it| it.topics.iter());
+                self.reserve_entries(
+                    topics.map(|it| (&*it.topic, it.partitions.len())),
+                    3 * size_of::<TopicPartition>(),
+                )?;
                 described.extend(response.transaction_states.iter().map(Transaction::from_response));
                 Ok(())
             })?;
@@ -287,10 +294,10 @@ impl AdminClient {
     fn find_owners(&self, transactions: &mut Vec<OpenTransaction>) -> AdminResult<()> {
         let (epochs, producer_ids) =
             (self.coordinator_epochs(), BTreeSet::from_iter(transactions.iter().map(|it| it.producer_id)));
-        let (mut known, mut failure) = (BTreeMap::<i64, Vec<Transaction>>::new(), None);
+        let (mut known, mut failure) = (BTreeMap::<i64, Vec<Arc<Transaction>>>::new(), None);
         for (broker, result) in self.ask_coordinators(&[], &Vec::from_iter(producer_ids))? {
             match result {
-                Ok(found) => found.into_iter().for_each(|it| known.entry(it.producer_id).or_default().push(it)),
+                Ok(found) => found.into_iter().for_each(|it| known.entry(it.producer_id).or_default().push(it.into())),
                 Err(error) => failure = Some(error.about(format!("Node {broker}"))),
             }
         }
@@ -338,6 +345,10 @@ impl AdminClient {
                 &DescribeProducersRequest { topics: topics.collect() },
                 0..=0,
                 |response| {
+                    let producers = response.topics.iter().map(|topic| {
+                        (&*topic.name, topic.partitions.iter().map(|it| 1 + it.active_producers.len()).sum::<usize>())
+                    });
+                    self.reserve_entries(producers, 2 * size_of::<OpenTransaction>())?;
                     let mut results = Results::new();
                     for (topic, it) in
                         response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)))

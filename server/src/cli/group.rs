@@ -231,7 +231,7 @@ fn render_members(group: &GroupDescription) -> String {
     let rows = group.members.iter().map(|it| {
         let topics = it.assignment.iter().map(|(topic, partitions)| format!("{topic}:{}", output::list(partitions)));
         let assignment = or_dash(topics.reduce(|all, topic| format!("{all} {topic}")));
-        [it.client_id.clone(), it.host.clone(), or_dash(it.instance_id.as_ref()), it.id.clone(), assignment]
+        [it.client_id.clone(), it.host.clone(), or_dash(it.instance_id.as_ref()), it.id.to_string(), assignment]
     });
     table(["CLIENT", "HOST", "INSTANCE", "MEMBER ID", "PARTITIONS"], rows)
 }

@@ -14,20 +14,23 @@ use crate::listener;
 use crate::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
 
 /// Reads the caller, and counts the connection as one of the caller's listener. Returns that listener and the user, or
-/// `None` if the connection must be closed.
-pub(super) async fn admit(broker: &Broker, stream: &Stream) -> Option<(Accepted, Option<String>)> {
+/// `None` if the connection must be closed. `node` is the id of the node that has opened it.
+pub(super) async fn admit(broker: &Broker, stream: &Stream, node: i32) -> Option<(Accepted, Option<String>)> {
     let caller = with_timeout(broker.io(), LINK_TIMEOUT, read_caller(stream)).await.ok()?;
-    let admitted = check(broker, &caller);
+    let admitted = check(broker, &caller, node);
     let reply = caller::encode(admitted.as_ref().err().unwrap_or(&Admission::Admitted));
     // After a failed write, the first read fails too, which removes the connection from the counts.
     drop(with_timeout(broker.io(), LINK_TIMEOUT, stream.write(vec![reply.into()])).await);
     Some((admitted.ok()?, caller.user))
 }
 
-fn check(broker: &Broker, caller: &Caller) -> Result<Accepted, Admission> {
+fn check(broker: &Broker, caller: &Caller, node: i32) -> Result<Accepted, Admission> {
     let (listeners, id, name) = (&broker.config.security.listeners, broker.node_id(), &caller.listener);
     if !broker.config.shared.listening.load(Ordering::Relaxed) || broker.is_stopping() {
         return Err(Admission::Unavailable(format!("Broker {id} is starting or stopping")));
+    }
+    if node != id && !broker.image().brokers.contains_key(&node) {
+        return Err(Admission::Unavailable(format!("Broker {id} does not know the broker {node}")));
     }
     let index =
         listeners.iter().position(|it| it.config.name() == name && it.config.endpoint_type == EndpointType::Broker);

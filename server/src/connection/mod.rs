@@ -120,15 +120,16 @@ pub(crate) enum CloseReason {
 
 /// Authenticates an accepted connection and serves its requests until it closes.
 pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, origin: Origin) {
+    let mut gateway = None;
     let (accepted, identity) = match origin {
         Origin::Listener(accepted) => (accepted, None),
-        Origin::Gateway => match Box::pin(gateway::admit(&broker, &stream)).await {
+        Origin::Gateway(node) => match Box::pin(gateway::admit(&broker, &stream, *gateway.insert(node))).await {
             Some((accepted, user)) => (accepted, Some(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)))),
             None => return stream.shutdown(),
         },
     };
     let client_listener = broker.config.security.listeners[accepted.listener].clone();
-    let client = Client::new(accepted.peer, client_listener, connections.next_id(), broker.io().now());
+    let client = Client::new(accepted.peer, client_listener, gateway, connections.next_id(), broker.io().now());
     let mut reservation = broker.core.memory_budget().empty_reservation(memory::Class::Connections);
     reservation.force_resize(connection_bytes(client.listener.tls.is_some()));
     let established = match identity {

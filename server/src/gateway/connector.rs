@@ -4,12 +4,13 @@
 //! would not do: they cannot be given a browser's certificate or address, and their advertised names need not be
 //! reachable from inside the cluster.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use engine::io::DetachedStream;
@@ -47,11 +48,30 @@ pub(crate) struct LocalNode {
     next_core: AtomicUsize,
     /// The open connections of all callers.
     connections: AtomicUsize,
+    /// The number of open connections to the own broker, by the address of the caller.
+    own_connections: Mutex<BTreeMap<IpAddr, i64>>,
 }
 
 impl LocalNode {
     pub(crate) fn new(config: Arc<BrokerConfig>, cores: ExternalSender<Message>) -> LocalNode {
-        LocalNode { config, cores, next_core: AtomicUsize::new(0), connections: AtomicUsize::new(0) }
+        LocalNode {
+            config,
+            cores,
+            next_core: AtomicUsize::new(0),
+            connections: AtomicUsize::new(0),
+            own_connections: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of connections from `address` to this broker, without those that this node's API has opened.
+    pub(crate) fn direct_connections(&self, address: IpAddr) -> i64 {
+        let own = self.own_connections().get(&address).copied().unwrap_or(0);
+        let all = self.config.shared.connections_by_ip.lock().expect("the connection count lock is not poisoned");
+        all.get(&address).copied().unwrap_or(0) - own
+    }
+
+    fn own_connections(&self) -> MutexGuard<'_, BTreeMap<IpAddr, i64>> {
+        self.own_connections.lock().expect("the lock of the API's connections is not poisoned")
     }
 
     /// Returns true once the cores accept connections. Before that, they must not get any message.
@@ -90,7 +110,8 @@ impl LocalNode {
         assert!(self.is_serving(), "the HTTP API must reject requests while the node starts");
         let (own, other) = UnixStream::pair()?;
         let core = self.next_core.fetch_add(1, Ordering::Relaxed) % self.config.node.shards;
-        self.cores.send(core, Message::Connection(DetachedStream::local(other), Origin::Gateway));
+        self.cores
+            .send(core, Message::Connection(DetachedStream::local(other), Origin::Gateway(self.config.node.node_id)));
         // The transport uses only calls that work on every stream socket.
         Ok(Transport::new(TcpStream::from(OwnedFd::from(own)), None, deadline))
     }
@@ -140,21 +161,29 @@ fn address_of(id: i32) -> String {
 /// Counts an open connection until it is dropped.
 struct OpenConnection {
     node: Arc<LocalNode>,
+    /// The address of the caller, if the connection is to the own broker.
+    own_caller: Option<IpAddr>,
     _memory: Charge,
 }
 
 impl OpenConnection {
-    fn new(node: Arc<LocalNode>) -> OpenConnection {
+    fn new(node: Arc<LocalNode>, own_caller: Option<IpAddr>) -> OpenConnection {
+        own_caller.into_iter().for_each(|address| *node.own_connections().entry(address).or_default() += 1);
         node.connections.fetch_add(1, Ordering::Relaxed);
         let memory = node.config.shared.http_memory.empty_charge();
         memory.force_grow(CONNECTION_BYTES);
-        OpenConnection { node, _memory: memory }
+        OpenConnection { node, own_caller, _memory: memory }
     }
 }
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.node.connections.fetch_sub(1, Ordering::Relaxed);
+        if let Some(address) = self.own_caller {
+            let mut counts = self.node.own_connections();
+            let others = counts.remove(&address).filter(|count| *count > 1);
+            counts.extend(others.map(|count| (address, count - 1)));
+        }
     }
 }
 
@@ -185,7 +214,8 @@ impl Connector for CallerConnector {
         let id =
             address.strip_prefix("node ").and_then(|id| id.parse().ok()).expect("the address comes from address_of");
         let failed = |error: io::Error| cannot_connect(address, &error);
-        let mut transport = match id == self.node.config.node.node_id {
+        let is_own = id == self.node.config.node.node_id;
+        let mut transport = match is_own {
             true => self.node.connect_locally(deadline).map_err(failed)?,
             false => self.node.connect_to_node(id, deadline)?,
         };
@@ -194,7 +224,8 @@ impl Connector for CallerConnector {
             Admission::Denied(reason) => return Err(AdminError::new(ErrorKind::Denied, reason)),
             Admission::Unavailable(reason) => return Err(AdminError::new(ErrorKind::Unreachable, reason)),
         }
-        Connection::open(address, transport, Tool::Http, Some(Box::new(OpenConnection::new(self.node.clone()))))
+        let open = OpenConnection::new(self.node.clone(), is_own.then(|| self.caller.peer.ip()));
+        Connection::open(address, transport, Tool::Http, Some(Box::new(open)))
     }
 
     fn keeps_idle(&self) -> bool {

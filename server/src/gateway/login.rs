@@ -2,7 +2,8 @@
 //!
 //! Invariant: a caller gets an identity only if a client listener would give it that identity too. The listener must be
 //! reachable from the caller's address, and its requirement for a certificate applies. Beyond loopback, passwords and
-//! tokens are accepted only with TLS. `--insecure` changes none of this.
+//! tokens are accepted only with TLS. The listener's connection limits apply before a secret is checked. `--insecure`
+//! changes none of this.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,15 +11,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use engine::io::uring;
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::image::MetadataImage;
+use engine::metadata::quotas;
 use engine::metadata::scram::ScramMechanism;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 
 use super::connector::LocalNode;
-use crate::admin::clock::{sleep, wall_clock_ms};
+use super::failures::Failures;
+use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::connection::random_bytes;
+use crate::quota::{ConnectionRates, SampleWindows};
 use crate::security::audit::Actor;
 use crate::security::caller::Caller;
 use crate::security::listener::Listener;
@@ -27,9 +32,6 @@ use crate::security::principal::{ANONYMOUS, principal_of};
 use crate::security::sasl::scram::Login;
 use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
 
-/// An address may fail this many logins in [`FAILURE_WINDOW_MS`].
-const MAX_FAILURES: u32 = 20;
-const FAILURE_WINDOW_MS: i64 = 10_000;
 /// The time that core 0 gets to publish the current metadata after a failed login.
 const REFRESH_DELAY: Duration = Duration::from_millis(50);
 
@@ -66,7 +68,7 @@ impl HttpPeer {
     }
 
     pub(crate) fn actor<'a>(&self, principal: Option<&'a str>) -> Actor<'a> {
-        Actor { principal, peer: self.address, listener: METRICS_LISTENER }
+        Actor { principal, peer: self.address, listener: METRICS_LISTENER, gateway: None }
     }
 
     /// Returns true if an eavesdropper cannot read the connection.
@@ -159,18 +161,25 @@ pub(crate) enum LoginError {
     NotOffered,
     Rejected,
     TooManyFailures,
+    /// The caller's address may have no connections at all.
+    Banned,
+    /// A listener would not accept a connection from the caller now, because of this setting or quota.
+    Limited(&'static str),
 }
 
 /// Authenticates callers.
 pub(crate) struct Logins {
     node: Arc<LocalNode>,
-    /// The number of the current window, and the failures of each address in it.
-    failures: Mutex<(i64, BTreeMap<IpAddr, u32>)>,
+    /// Whether the operator has turned the console on, which admits anonymous callers beyond loopback.
+    is_turned_on: bool,
+    failures: Mutex<Failures>,
+    /// The rates of logins: by address, and of all addresses together.
+    rates: Mutex<[ConnectionRates; 2]>,
 }
 
 impl Logins {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Logins {
-        Logins { node, failures: Mutex::default() }
+    pub(crate) fn new(node: Arc<LocalNode>, is_turned_on: bool) -> Logins {
+        Logins { node, is_turned_on, failures: Mutex::default(), rates: Mutex::default() }
     }
 
     fn listeners(&self) -> &[Arc<Listener>] {
@@ -184,11 +193,16 @@ impl Logins {
     /// Returns the identity of a caller that sends no secret: that of its certificate, or else the anonymous one.
     pub(crate) fn without_secret(&self, peer: &HttpPeer) -> Option<Grant> {
         let certified = self.usable(peer).find_map(|(index, _)| Some((index, peer.certified.get(&index)?.clone()?)));
-        let anonymous = || self.usable(peer).find(|(_, listener)| peer.is_anonymous_on(listener));
+        let anonymous = || self.anonymous_listener(peer).filter(|_| self.is_turned_on || peer.bound.is_loopback());
         match certified {
             Some((index, user)) => Some(Grant::new(Some(user), LoginMethod::Certificate, index)),
-            None => anonymous().map(|(index, _)| Grant::new(None, LoginMethod::Anonymous, index)),
+            None => anonymous().map(|index| Grant::new(None, LoginMethod::Anonymous, index)),
         }
+    }
+
+    /// Returns the index of a listener that would admit `peer` without authentication.
+    pub(crate) fn anonymous_listener(&self, peer: &HttpPeer) -> Option<usize> {
+        self.usable(peer).find(|(_, listener)| peer.is_anonymous_on(listener)).map(|(index, _)| index)
     }
 
     /// Returns the ways in which `peer` could authenticate, given TLS and a suitable certificate.
@@ -232,10 +246,13 @@ impl Logins {
         if !peer.is_private() {
             return Err(LoginError::NeedsTls);
         }
-        if self.failures().1.get(&peer.address.ip()).is_some_and(|count| *count >= MAX_FAILURES) {
+        let (Secret::Password { user, .. } | Secret::Token(user)) = secret;
+        let shared = &self.node.config.shared;
+        let image = shared.image();
+        self.check_connection_limits(peer, &image)?;
+        if !self.failures().begin(peer.address.ip(), user, now()) {
             return Err(LoginError::TooManyFailures);
         }
-        let (shared, image) = (&self.node.config.shared, self.node.config.shared.image());
         let mut result = self.try_all(peer, secret, &image);
         if matches!(result, Err(Some(_))) {
             // The user may have been created within the last second.
@@ -245,14 +262,41 @@ impl Logins {
                 result = self.try_all(peer, secret, &shared.image());
             }
         }
+        if result.is_ok() {
+            self.failures().succeed(peer.address.ip(), user, now());
+        }
         result.map_err(|failure| {
             let Some((mechanism, failure)) = failure else { return LoginError::NotOffered };
             let principal = failure.user.as_deref().map(principal_of);
             let (audit, actor) = (&self.node.config.security.audit, peer.actor(principal.as_deref()));
             audit.record_auth_failure(wall_clock_ms(), &actor, mechanism.name(), failure.reason);
-            *self.failures().1.entry(peer.address.ip()).or_default() += 1;
             LoginError::Rejected
         })
+    }
+
+    /// Treats a login as a new connection to a client listener. The brokers cannot do that, since only a successful
+    /// login reaches them.
+    fn check_connection_limits(&self, peer: &HttpPeer, image: &MetadataImage) -> Result<(), LoginError> {
+        let values = image.broker_values(&self.node.config.node.settings);
+        let address = peer.address.ip();
+        match values.max_connections_from(address) {
+            ..=0 => return Err(LoginError::Banned),
+            max if self.node.direct_connections(address) >= max => {
+                return Err(LoginError::Limited("max.connections.per.ip"));
+            }
+            _ => {}
+        }
+        let rate_setting = "max.connection.creation.rate";
+        let with_sasl = self.usable(peer).filter(|(_, listener)| listener.sasl.is_some());
+        let max_rate = with_sasl.map(|(_, listener)| values.listener_limit(listener.config.name(), rate_setting)).min();
+        let windows = SampleWindows::new(&values, "quota");
+        let [by_address, of_all] = &mut *self.rates.lock().expect("the lock of the login rates is not poisoned");
+        let quota = quotas::connection_rate(&image.quotas, address);
+        by_address
+            .admit(uring::now(), windows, address, quota)
+            .or(Err(LoginError::Limited("connection_creation_rate")))?;
+        let admitted = of_all.admit(uring::now(), windows, peer.bound, max_rate.map(|rate| rate as f64));
+        admitted.or(Err(LoginError::Limited(rate_setting)))
     }
 
     /// Returns the first success, or else the most specific failure. That is `None` if no mechanism applies.
@@ -288,16 +332,8 @@ impl Logins {
         Err(best)
     }
 
-    /// Returns the failures of the current window. Logins are slow, which limits the number of addresses in it.
-    fn failures(&self) -> MutexGuard<'_, (i64, BTreeMap<IpAddr, u32>)> {
-        let (mut failures, window) = (
-            self.failures.lock().expect("the lock of the failures is not poisoned"),
-            wall_clock_ms() / FAILURE_WINDOW_MS,
-        );
-        if failures.0 != window {
-            *failures = (window, BTreeMap::new());
-        }
-        failures
+    fn failures(&self) -> MutexGuard<'_, Failures> {
+        self.failures.lock().expect("the lock of the failures is not poisoned")
     }
 }
 

@@ -9,5 +9,6 @@
 
 pub(crate) mod callers;
 pub(crate) mod connector;
+mod failures;
 pub(crate) mod login;
 pub(crate) mod sessions;

@@ -13,6 +13,7 @@ mod kernel;
 mod mounts;
 pub(crate) mod probes;
 pub(crate) mod tuning;
+pub mod user;
 
 #[cfg(test)]
 mod tests;

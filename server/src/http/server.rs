@@ -99,6 +99,19 @@ pub fn start(
     let scheme = if server.required_tls().is_some() { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{bound}/metrics");
     let url = (settings.console.mode != ConsoleMode::Off && config.node.is_broker()).then(|| server.console_url(bound));
+    let mut listeners = config.security.listeners.iter().filter(|it| it.config.endpoint_type == EndpointType::Broker);
+    let is_exposed = url.is_some() && !server.bound.is_loopback() && listeners.any(|it| it.admits_anonymous());
+    if is_exposed && !settings.console.is_explicit {
+        tracing::warn!(
+            "the console and the admin API are off for callers without a login, because {bound} is beyond loopback. To \
+             admit everyone who can reach that address, set --console on or --console read-only"
+        );
+    } else if is_exposed {
+        tracing::warn!(
+            "--console: anyone who can reach {bound} may use the console and the admin API as User:ANONYMOUS, if a \
+             client listener admits that user from there. --metrics-auth protects only the metrics"
+        );
+    }
     runtime.spawn(Arc::new(server).accept(listener));
     Ok(url)
 }

@@ -65,6 +65,8 @@ pub struct Actor<'a> {
     pub peer: SocketAddr,
     /// The name of the listener that the client connected to.
     pub listener: &'a str,
+    /// The id of the node whose HTTP API has named the principal and the address. `None` for a direct connection.
+    pub gateway: Option<i32>,
 }
 
 /// A rate-limited handle for writing to the audit log. Each core has its own. One more is shared by the inter-node
@@ -103,6 +105,7 @@ impl Audit {
             let mut line = details();
             line["principal"] = actor.principal.map(truncate_text).into();
             (line["peer"], line["listener"]) = (actor.peer.to_string().into(), actor.listener.into());
+            actor.gateway.into_iter().for_each(|node| line["gateway_node"] = node.into());
             line
         };
         match written.load(Relaxed) < event.lines_per_second() {

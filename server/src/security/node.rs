@@ -24,6 +24,7 @@ use super::scope::{Configs, Scope};
 use super::stores::{self, Stores, read_file, read_text};
 use super::tls::{self, PeerAuth, Tls};
 use super::tokens::TokenKey;
+use crate::host::{Host, user};
 
 /// The listener name used in config prefixes for the metrics endpoint.
 pub const METRICS_LISTENER: &str = "METRICS";
@@ -213,16 +214,41 @@ impl Security {
                 "The configuration requires TLS or SASL between nodes, but this node has no cluster secret or node \
                  certificate to authenticate with. {remedy}"
             )),
-            address if is_local(address) => Ok(()),
+            address if is_local(address) && !self.restricts_clients() => Ok(()),
             address if flags.is_insecure => {
                 tracing::warn!("--insecure: anyone who can reach {address} is trusted as a cluster node. {remedy}");
                 Ok(())
             }
+            // Kafka accepts this configuration, so it must start.
+            address if is_local(address) && has_open_quorum => {
+                let host = Host::current();
+                let trusted = if user::can_check_peers(&host) {
+                    cluster.trust.admit_peers_with(move |peer| user::check_peer(&host, peer, address));
+                    "every local process of this node's user or of root"
+                } else {
+                    "every local process"
+                };
+                tracing::warn!(
+                    "the controller listener is PLAINTEXT, so {trusted} can connect to {address} as a cluster node, \
+                     and act as any Kafka user. {remedy}"
+                );
+                Ok(())
+            }
+            address if is_local(address) => Err(format!(
+                "Clients of this node need a login or ACLs, but any user of this machine could connect to {address} as \
+                 a cluster node, and act as any Kafka user. {remedy}; or accept the risk with --insecure"
+            )),
             address => Err(format!(
                 "Anyone who can reach {address} would be trusted as a cluster node. {remedy}; or accept the \
                  risk with --insecure"
             )),
         }
+    }
+
+    /// Returns true if a local user does not have full access through a client listener.
+    fn restricts_clients(&self) -> bool {
+        let needs_login = !self.listeners.is_empty() && !self.listeners.iter().any(|it| it.admits_anonymous());
+        needs_login || Scope::global(&self.configs).text("authorizer.class.name").is_some()
     }
 
     /// Checks that it is safe to serve metrics on `address`.

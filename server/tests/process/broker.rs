@@ -134,12 +134,17 @@ impl Broker {
 
     /// Returns the broker's anonymous resident memory (`RssAnon`) in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
+        self.status_bytes("RssAnon:")
+    }
+
+    /// Returns the broker's peak resident memory in bytes, without the pages of its binary.
+    pub(crate) fn peak_heap_bytes(&self) -> u64 {
+        self.status_bytes("VmHWM:").saturating_sub(self.status_bytes("RssFile:"))
+    }
+
+    fn status_bytes(&self, field: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("the process runs");
-        let line = status
-            .lines()
-            .find(|line| line.starts_with("RssAnon:"))
-            .expect("the process status has an RssAnon line")
-            .to_owned();
+        let line = status.lines().find(|line| line.starts_with(field)).expect("the process status has the field");
         line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a number") << 10
     }
 }

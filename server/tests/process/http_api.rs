@@ -4,6 +4,8 @@ mod access;
 mod cases;
 mod client;
 mod data;
+mod generated;
+mod hostile_state;
 mod invalid_input;
 mod login;
 

@@ -1,11 +1,19 @@
 //! Tests that insecure configurations are rejected at startup, and that `corelog cert` works with `--command-config`.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use engine::link::connection::{Channel, Greeting, Preamble};
+use engine::link::frame::{HEADER_BYTES, Header, Sender};
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
+use engine::version::{Version, VersionOffer};
+
 use crate::broker::{Broker, Folder, await_some, command};
+use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, single_broker};
 
 /// Runs `corelog` in `folder` and returns its stdout on success or its stderr on failure.
 pub(crate) fn corelog(folder: &Folder, words: &str) -> Result<String, String> {
@@ -49,6 +57,8 @@ fn insecure_configurations_are_rejected() {
         (format!("--listen SSL://{open} --tls-cert node-a.pem --tls-ca ca.pem --set ssl.client.auth=requested"), "does not authenticate clients"),
         ("--node-id 1 --controllers 1@a:2 --cluster-listen 0.0.0.0:2".to_owned(), "--cluster-secret"),
         ("--node-id 1 --controllers 1@a:2 --cluster-listen 0.0.0.0:2 --tls-cert client-admin.pem --tls-ca ca.pem".to_owned(), "corelog-node"),
+        ("--node-id 1 --controllers 1@127.0.0.1:2 --listen SASL_PLAINTEXT://127.0.0.1:1".to_owned(), "any user of"),
+        (format!("--node-id 1 --controllers 1@127.0.0.1:2 {}", WITH_ACLS.join(" ")), "any user of this machine"),
         ("--controllers 1@127.0.0.1:2 --cluster-secret short".to_owned(), "/dev/urandom"),
         ("--config tls.properties --insecure".to_owned(), "between nodes"),
         ("--config provider.properties".to_owned(), "config provider"),
@@ -108,4 +118,82 @@ fn initial_scram_users_authenticate_and_failures_are_audited() {
     for name in ["audit", "ca.key", "node-127.0.0.1.pem", "data", "data/@metadata/log-a"] {
         assert_eq!(fs::metadata(folder.path(name)).expect(name).permissions().mode() & 0o077, 0, "{name}");
     }
+}
+
+#[test]
+fn a_directory_as_the_remote_store_is_private() {
+    let folder = Folder::new("security-store");
+    let store = folder.path("store");
+    fs::create_dir(&store).expect("the folder is writable");
+    let broker = command(&folder);
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "umask 022 && exec \"$0\" \"$@\""]).arg(broker.get_program()).args(broker.get_args());
+    shell.args([
+        "--listen",
+        "127.0.0.1:0",
+        "--metrics",
+        "off",
+        "--remote-store",
+        &format!("file://{}", store.display()),
+    ]);
+    let _broker = Broker::spawn(&folder, &mut shell).expect("the broker starts");
+    let mode = await_some("an entry in the store", || {
+        Some(fs::read_dir(&store).ok()?.next()?.ok()?.metadata().ok()?.permissions().mode())
+    });
+    assert_eq!(mode & 0o077, 0, "{mode:o}");
+}
+
+#[test]
+fn a_plaintext_controller_listener_starts_with_a_warning_and_serves_no_unknown_gateway() {
+    let folder = Folder::new("security-open-quorum");
+    let port = SocketAddr::from(([127, 77, 210, 1], 14_000 + std::process::id() as u16 % 2_000));
+    let client_port = SocketAddr::new(port.ip(), port.port() + 2_000);
+    let properties = format!(
+        "node.id=1\nprocess.roles=broker,controller\ncontroller.quorum.voters=1@{port}\n\
+         controller.listener.names=CONTROLLER\nlisteners=PLAINTEXT://{client_port},CONTROLLER://{port}\n"
+    );
+    write_file(&folder, "server.properties", &properties);
+    let broker =
+        start(&folder, &format!("--config server.properties {}", WITH_ACLS.join(" "))).expect("the broker starts");
+    let open = |sender, channel| {
+        let greeting = Greeting { sender, offer: VersionOffer::new(Version::V6, Version::V6) };
+        let mut socket = TcpStream::connect(port).expect("the node is listening");
+        let opening = greeting.opening(Preamble { to: 1, channel }).expect("the version has the channel");
+        socket.write_all(&opening.concat()).expect("the connection is open");
+        let mut header = [0; HEADER_BYTES];
+        socket.read_exact(&mut header).expect("a process of the same user is admitted");
+        (socket, Header::parse(&header, 0).expect("a valid header").sender)
+    };
+    let (_, node) = open(Sender { node_id: 77, ..Sender::default() }, Channel::Metadata);
+    let (mut socket, _) = open(Sender { node_id: 77, ..node }, Channel::Gateway);
+    let caller = br#"{"user":"admin","peer":"10.0.0.1:1","listener":"PLAINTEXT"}"#;
+    socket.write_all(&[&(caller.len() as u32).to_be_bytes()[..], caller].concat()).expect("the connection is open");
+    let mut length = [0; 4];
+    socket.read_exact(&mut length).expect("the node responds");
+    let mut reply = String::new();
+    socket.take(u32::from_be_bytes(length).into()).read_to_string(&mut reply).expect("the node responds");
+    assert!(reply.contains("does not know the broker 77"), "{reply}");
+    assert!(broker.log().contains("every local process of this node's user"), "{}", broker.log());
+}
+
+#[test]
+fn a_large_json_body_needs_alter_and_has_a_limit() {
+    let folder = Folder::new("security-json");
+    let broker = single_broker(&folder, &[WITH_ACLS, OPEN_BY_DEFAULT]);
+    let mut client = Stage(broker.address).client();
+    let mut send = |entries: usize| {
+        let configs = String::from_iter((0..entries).map(|number| format!("\"{number:x}\":\"\",")));
+        let body = format!("{{\"restore\":{{\"inherited\":[{{{configs}\"\":\"\"}},0]}}}}").into_bytes().into();
+        let read = client.request(&CorelogRemoteStorageRequest { body }, 0, |response| {
+            (ErrorCode::from_code(response.error_code), response.error_message.unwrap_or_default().to_string())
+        });
+        let (error, message) = read.expect("the broker responds");
+        assert!(broker.peak_heap_bytes() < 64 << 20, "{} bytes were resident", broker.peak_heap_bytes());
+        (error.expect("a known error"), message)
+    };
+    assert!(!send(50_000).1.contains("request"), "a body within the limit is parsed");
+    let (error, message) = send(600_000);
+    assert!(error == ErrorCode::InvalidRequest && message.contains("MiB of memory"), "{error:?} {message}");
+    Stage(broker.address).allow_only(acl::CLUSTER, "kafka-cluster", acl::DESCRIBE);
+    assert_eq!([1, 600_000].map(|entries| send(entries).0), [ErrorCode::ClusterAuthorizationFailed; 2]);
 }

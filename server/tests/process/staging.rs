@@ -48,7 +48,7 @@ pub(crate) struct Stage(pub(crate) SocketAddr);
 pub(crate) struct Producer {
     transactional_id: String,
     pub(crate) id: i64,
-    epoch: i16,
+    pub(crate) epoch: i16,
 }
 
 impl Stage {
@@ -112,7 +112,7 @@ impl Stage {
         self.succeed(&request, 3, |response| (response.error_code, ()));
     }
 
-    fn producer(self, transactional_id: &str) -> Producer {
+    pub(crate) fn producer(self, transactional_id: &str) -> Producer {
         self.await_coordinator(1, transactional_id);
         let request = InitProducerIdRequest {
             transactional_id: Some(transactional_id.into()),

@@ -90,8 +90,10 @@ impl Tiered {
             &authorizer,
             "allow.everyone.if.no.acl.found=true",
         ];
-        let flags: Vec<&str> =
-            ["--remote-store", &url].into_iter().chain(settings.into_iter().flat_map(|it| ["--set", it])).collect();
+        let flags: Vec<&str> = ["--insecure", "--remote-store", &url]
+            .into_iter()
+            .chain(settings.into_iter().flat_map(|it| ["--set", it]))
+            .collect();
         (0..self.nodes).for_each(|number| self.cluster.start(number, &[&flags, more_flags].concat()));
         (0..self.nodes).for_each(|number| self.cluster.await_ready(number));
     }

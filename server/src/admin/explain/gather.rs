@@ -488,9 +488,13 @@ impl<'c> Survey<'c> {
             return;
         }
         let described = self.admin.group_names().and_then(|names| self.admin.describe_groups(&names));
-        let described = self.note("The groups", described).into_iter().flatten();
-        self.facts.groups =
-            described.map(|it| GroupFacts { name: it.name.clone(), current: Ok(it), earlier: None }).collect();
+        let Some(list) = self.note("The groups", described) else { return };
+        self.facts.unknown.extend(list.warnings);
+        self.facts.groups = list
+            .groups
+            .into_iter()
+            .map(|it| GroupFacts { name: it.name.clone(), current: Ok(it), earlier: None })
+            .collect();
     }
 
     /// Waits and reads again whatever is moving, so that the diagnosis can tell progress from a standstill.
@@ -515,7 +519,10 @@ impl<'c> Survey<'c> {
         let later = match subject {
             _ if names.is_empty() => Ok(Vec::new()),
             Subject::Group(name) => self.admin.describe_group(name).map(|it| vec![it]),
-            _ => self.admin.describe_groups(&names),
+            _ => self.admin.describe_groups(&names).map(|list| {
+                self.facts.unknown.extend(list.warnings);
+                list.groups
+            }),
         };
         let mut later: BTreeMap<_, _> = self
             .note("The progress of the groups", later)

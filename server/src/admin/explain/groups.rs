@@ -134,7 +134,7 @@ impl Group<'_> {
         let mut by_member = BTreeMap::<_, Vec<_>>::new();
         stalled.into_iter().for_each(|it| by_member.entry(it.member.as_deref()).or_default().push(it));
         for (member, partitions) in by_member {
-            findings.push(match self.current.members.iter().find(|it| Some(it.id.as_str()) == member) {
+            findings.push(match self.current.members.iter().find(|it| Some(&*it.id) == member) {
                 Some(member) => self.stuck_member(member, &partitions),
                 None => self.unassigned(&partitions),
             });

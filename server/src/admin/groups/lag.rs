@@ -8,7 +8,7 @@ use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::groups::LagChange;
 use serde::Serialize;
 
-use super::{GroupDescription, GroupKind, GroupPartition};
+use super::{GroupDescription, GroupKind, GroupPartition, PARTITION_BYTES};
 use crate::admin::clock::Backoff;
 use crate::admin::offsets::OffsetSpec;
 use crate::admin::routing::{ELECTION_WAIT, omitted};
@@ -97,6 +97,7 @@ impl AdminClient {
             match reports.remove(&group.name).unwrap_or_else(|| Err(omitted())) {
                 Ok(lags) => group.set_reported_lags(lags),
                 Err(error) if matches!(error.kind, ErrorKind::Unsupported | ErrorKind::NotFound) => {}
+                Err(error) if error.kind == ErrorKind::Overloaded => return Err(error),
                 Err(error) => group.error = Some(format!("The lag is unknown: {}", error.message)),
             }
         }
@@ -136,9 +137,8 @@ impl AdminClient {
                 break;
             }
         }
-        for id in reports.values().flatten().flat_map(Lags::keys) {
-            self.reserve(3 * (id.topic.len() + size_of::<GroupPartition>()))?;
-        }
+        let partitions = reports.values().flatten().flat_map(Lags::keys).map(|id| (id.topic.as_str(), 2));
+        self.reserve_entries(partitions, PARTITION_BYTES)?;
         Ok(reports)
     }
 
@@ -155,6 +155,9 @@ impl AdminClient {
             let groups = names[..fitting.count().max(1)].to_vec();
             let request = LagRequest { groups, skip, ..LagRequest::default() };
             let response: LagResponse = self.read_json(Target::Broker(broker), ApiKey::CorelogLag, &request)?;
+            let topics = response.groups.iter().flatten().flat_map(|report| &report.topics);
+            let topics = topics.map(|(topic, partitions)| (&**topic, partitions.len()));
+            self.reserve_entries(topics, 2 * size_of::<GroupPartitionLag>())?;
             if !(1..=request.groups.len()).contains(&response.groups.len()) {
                 return Err(omitted());
             }

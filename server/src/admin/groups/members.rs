@@ -1,13 +1,27 @@
 //! Describes the state and members of groups, whose protocols are not known in advance.
+//!
+//! Every text here comes from a client, and a classic assignment is whatever the group's leader has sent. Texts are
+//! therefore shortened, and an assignment keeps only the partitions that exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine::controller::topics as topic_rules;
 use engine::protocol::data::ConsumerProtocolAssignment;
 use engine::protocol::messages::{ConsumerGroupDescribeRequest, DescribeGroupsRequest, ShareGroupDescribeRequest};
 use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Str};
 
+use super::offsets::Positions;
 use super::{GroupDescription, GroupKind, GroupMember};
-use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, Results, Target, check_resource};
+use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, Results, Target, TopicPartition, check_resource};
+
+/// The longest id or name in a description, in bytes.
+const MAX_TEXT_BYTES: usize = 1 << 10;
+/// The most topics that one request looks up.
+const MAX_TOPICS: usize = 500;
+/// The most assigned partitions that a group keeps in topics that cannot be described.
+const MAX_UNCHECKED_PARTITIONS: usize = 10_000;
+/// The memory for decoding an assignment, as a multiple of its size. The worst case is a list of empty topics.
+const ASSIGNMENT_FACTOR: usize = 32;
 
 type Groups = Results<String, GroupDescription>;
 
@@ -36,24 +50,50 @@ impl AdminClient {
         Ok(groups)
     }
 
-    /// Replaces each classic group that has been assigned a topic that the client may not describe with an error.
-    /// Brokers do that themselves for the other protocols, but pass a classic assignment on as opaque bytes.
-    pub(super) fn deny_hidden_assignments(&self, groups: &mut Groups) -> AdminResult<()> {
-        let classic = groups.values().flatten().filter(|group| group.kind == GroupKind::Classic);
-        // A broker returns only the offsets of visible topics, so a topic with an offset needs no request.
-        let (visible, others): (Vec<_>, Vec<_>) =
-            classic.flat_map(|group| &group.partitions).partition(|it| it.committed.is_some());
-        let [visible, others] =
-            [visible, others].map(|all| BTreeSet::from_iter(all.iter().map(|it| it.topic.as_str())));
-        let unknown = Vec::from_iter(others.difference(&visible).copied());
-        if unknown.is_empty() {
-            return Ok(());
+    /// Removes the partitions that do not exist from the assignments of `groups`.
+    ///
+    /// For the HTTP API, a group that has been assigned a topic that the client may not describe becomes an error.
+    /// Brokers do that themselves for the newer protocols, but pass a classic assignment on as opaque bytes.
+    pub(super) fn check_assignments(&self, groups: &mut Groups, positions: &Positions) -> AdminResult<()> {
+        let mut doubtful = BTreeSet::new();
+        for group in groups.values().flatten() {
+            let Some(Ok(positions)) = positions.get(&group.name) else { continue };
+            // A broker returns only the offsets of visible partitions that exist, so these need no request.
+            let has_offset = |topic: &str, index: i32| positions.contains_key(&TopicPartition::new(topic, index));
+            let assigned = group.members.iter().flat_map(|member| &member.assignment);
+            let unknown = assigned.filter(|(topic, indexes)| indexes.iter().any(|it| !has_offset(topic, *it)));
+            doubtful.extend(unknown.map(|(topic, _)| topic.as_str()));
         }
-        let topics = self.find_topics(&unknown)?;
-        let is_hidden = |topic: &String| matches!(topics.get(topic), Some(Err(it)) if it.kind == ErrorKind::Denied);
-        let has_hidden = |group: &&GroupDescription| group.partitions.iter().any(|it| is_hidden(&it.topic));
-        for group in Vec::from_iter(groups.values().flatten().filter(has_hidden).cloned()) {
-            insert(groups, ApiKey::ConsumerGroupDescribe, group, ErrorCode::TopicAuthorizationFailed.code());
+        let mut counts = BTreeMap::new();
+        for names in Vec::from_iter(doubtful).chunks(MAX_TOPICS) {
+            counts.extend(self.find_topics(names)?.into_iter().map(|(name, topic)| match topic {
+                Ok(topic) => (name, Ok(topic.partitions.len())),
+                Err(error) if error.kind == ErrorKind::NotFound => (name, Ok(0)),
+                Err(error) => (name, Err(error.kind)),
+            }));
+        }
+        for result in groups.values_mut() {
+            let Ok(group) = result else { continue };
+            let mut topics = group.members.iter().flat_map(|member| member.assignment.keys());
+            if self.is_for_http() && topics.any(|topic| counts.get(topic) == Some(&Err(ErrorKind::Denied))) {
+                *result = Err(hidden_topic());
+                continue;
+            }
+            let mut unchecked = MAX_UNCHECKED_PARTITIONS;
+            for member in &mut group.members {
+                member.assignment.retain(|topic, indexes| {
+                    match counts.get(topic) {
+                        None => return true,
+                        Some(Ok(count)) => indexes.retain(|index| usize::try_from(*index).is_ok_and(|it| it < *count)),
+                        Some(Err(_)) => {
+                            indexes.truncate(unchecked);
+                            unchecked -= indexes.len();
+                        }
+                    }
+                    indexes.shrink_to_fit();
+                    !indexes.is_empty()
+                });
+            }
         }
         Ok(())
     }
@@ -64,14 +104,18 @@ impl AdminClient {
             // Before version 6, an unknown group has this state and no error.
             for it in response.groups.iter().filter(|it| it.error_code != 0 || it.group_state != "Dead") {
                 let is_consumer = it.protocol_type == "consumer";
-                let members = it.members.iter().map(|member| GroupMember {
-                    instance_id: member.group_instance_id.as_deref().map(str::to_owned),
-                    assignment: if is_consumer { parse_assignment(&member.member_assignment) } else { BTreeMap::new() },
-                    ..new_member(&member.member_id, &member.client_id, &member.client_host)
+                let members = it.members.iter().map(|member| {
+                    let assignment = if is_consumer { &member.member_assignment[..] } else { &[] };
+                    self.reserve(assignment.len() * ASSIGNMENT_FACTOR + 4 * MAX_TEXT_BYTES)?;
+                    Ok(GroupMember {
+                        instance_id: member.group_instance_id.as_deref().map(shortened),
+                        assignment: parse_assignment(assignment),
+                        ..new_member(&member.member_id, &member.client_id, &member.client_host)
+                    })
                 });
                 let group = GroupDescription {
-                    protocol_type: it.protocol_type.to_string(),
-                    members: members.collect(),
+                    protocol_type: shortened(&it.protocol_type),
+                    members: members.collect::<AdminResult<_>>()?,
                     ..new_group(GroupKind::Classic, broker, &it.group_id, &it.group_state, &it.protocol_data)
                 };
                 insert(&mut groups, ApiKey::DescribeGroups, group, it.error_code);
@@ -88,7 +132,7 @@ impl AdminClient {
                 let members = it.members.iter().map(|member| {
                     let topics = member.assignment.topic_partitions.iter();
                     GroupMember {
-                        instance_id: member.instance_id.as_deref().map(str::to_owned),
+                        instance_id: member.instance_id.as_deref().map(shortened),
                         assignment: topics.map(|it| (it.topic_name.to_string(), it.partitions.clone())).collect(),
                         ..new_member(&member.member_id, &member.client_id, &member.client_host)
                     }
@@ -125,10 +169,26 @@ impl AdminClient {
 fn insert(groups: &mut Groups, api: ApiKey, mut group: GroupDescription, code: i16) {
     group.members.sort_by(|one, other| (&one.client_id, &one.id).cmp(&(&other.client_id, &other.id)));
     let checked = match code == ErrorCode::TopicAuthorizationFailed.code() {
-        true => check_resource(api, "NAME", code, None).map_err(|it| it.about("A topic of the group is hidden")),
+        true => Err(hidden_topic()),
         false => check_resource(api, &group.name, code, None),
     };
     groups.insert(group.name.clone(), checked.map(|()| group));
+}
+
+fn hidden_topic() -> AdminError {
+    let denied =
+        check_resource(ApiKey::ConsumerGroupDescribe, "NAME", ErrorCode::TopicAuthorizationFailed.code(), None);
+    denied.expect_err("the code is an error").about("A topic of the group is hidden")
+}
+
+/// Leaves out the middle of a long text. A generated member id ends with its unique part.
+fn shortened(text: &str) -> String {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text.to_owned();
+    }
+    let head = text.floor_char_boundary(MAX_TEXT_BYTES / 2);
+    let tail = text.ceil_char_boundary(text.len() - MAX_TEXT_BYTES / 4);
+    format!("{}...{}", &text[..head], &text[tail..])
 }
 
 fn new_group(kind: GroupKind, coordinator: i32, name: &str, state: &str, assignor: &str) -> GroupDescription {
@@ -138,7 +198,7 @@ fn new_group(kind: GroupKind, coordinator: i32, name: &str, state: &str, assigno
         state: state.to_owned(),
         coordinator,
         protocol_type: if kind == GroupKind::Share { "share" } else { "consumer" }.to_owned(),
-        assignor: assignor.to_owned(),
+        assignor: shortened(assignor),
         members: Vec::new(),
         partitions: Vec::new(),
         lag: None,
@@ -150,15 +210,30 @@ fn new_group(kind: GroupKind, coordinator: i32, name: &str, state: &str, assigno
 }
 
 fn new_member(id: &str, client_id: &str, host: &str) -> GroupMember {
-    let (id, client_id, host) = (id.to_owned(), client_id.to_owned(), host.trim_start_matches('/').to_owned());
-    GroupMember { id, instance_id: None, client_id, host, assignment: BTreeMap::new() }
+    GroupMember {
+        id: shortened(id).into(),
+        instance_id: None,
+        client_id: shortened(client_id),
+        host: shortened(host.trim_start_matches('/')),
+        assignment: BTreeMap::new(),
+    }
 }
 
-/// Decodes the assignment that a classic group's leader has made. A malformed one counts as empty.
+/// Decodes the assignment that a classic group's leader has made. A malformed one counts as empty, and invalid
+/// topic names and repeated partitions are left out.
 fn parse_assignment(bytes: &[u8]) -> BTreeMap<String, Vec<i32>> {
     let mut decoder = Decoder::new(bytes);
     // All versions begin with the fields of the first.
     let assignment = decoder.i16().and_then(|_| ConsumerProtocolAssignment::decode(&mut decoder, 0));
     let topics = assignment.into_iter().flat_map(|it| it.assigned_partitions);
-    topics.map(|it| (it.topic.into_owned(), it.partitions)).collect()
+    let mut parsed = BTreeMap::<String, Vec<i32>>::new();
+    for it in topics.filter(|it| !it.partitions.is_empty() && topic_rules::check_name(&it.topic).is_ok()) {
+        parsed.entry(it.topic.into_owned()).or_default().extend(it.partitions);
+    }
+    for indexes in parsed.values_mut() {
+        indexes.sort_unstable();
+        indexes.dedup();
+        indexes.shrink_to_fit();
+    }
+    parsed
 }

@@ -1,6 +1,6 @@
 //! Reads, writes and deletes the committed offsets of groups, and the start offsets of share groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
@@ -22,7 +22,7 @@ use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRe
 use engine::protocol::{ApiKey, ErrorCode};
 
 use super::seek::OffsetChange;
-use super::{GroupDescription, GroupKind, GroupPartition};
+use super::{GroupDescription, GroupKind, GroupPartition, PARTITION_BYTES};
 use crate::admin::routing::omitted;
 use crate::admin::{
     AdminClient, AdminError, AdminResult, CoordinatorType, ErrorKind, Results, Target, TopicPartition, check_error,
@@ -32,7 +32,7 @@ use crate::admin::{
 /// The most offsets in one commit. A commit must fit into one record batch of the coordinator's log.
 const MAX_COMMITTED: usize = 1_000;
 
-type Positions = Results<String, BTreeMap<TopicPartition, GroupPartition>>;
+pub(super) type Positions = Results<String, BTreeMap<TopicPartition, GroupPartition>>;
 
 impl GroupDescription {
     /// Fails if the group has members, which would overwrite new offsets or keep the group alive.
@@ -114,10 +114,20 @@ impl AdminClient {
         };
         let mut positions = self.committed_offsets(broker, &names(false))?;
         positions.append(&mut self.share_offsets(broker, &names(true))?);
+        self.check_assignments(groups, &positions)?;
         for (name, result) in groups {
             let Ok(group) = result else { continue };
             match positions.remove(name).unwrap_or_else(|| Err(omitted())) {
-                Ok(positions) => group.set_partitions(positions),
+                Ok(positions) => {
+                    let assigned = group.members.iter().flat_map(|member| &member.assignment);
+                    // Several members may have the same partition.
+                    let added =
+                        assigned.flat_map(|(topic, indexes)| indexes.iter().map(move |it| (topic.as_str(), *it)));
+                    self.reserve(added.clone().count() * 2 * size_of::<(&str, i32)>())?;
+                    let added = BTreeSet::from_iter(added).into_iter().map(|(topic, _)| (topic, 1));
+                    self.reserve_entries(added, 3 * PARTITION_BYTES)?;
+                    group.set_partitions(positions);
+                }
                 Err(error) => *result = Err(error),
             }
         }
@@ -139,7 +149,9 @@ impl AdminClient {
             for group in &response.groups {
                 let mut positions = BTreeMap::new();
                 for topic in group.topics.iter() {
-                    self.reserve_names(&topic.name, topic.partitions.len(), 3)?;
+                    let metadata_bytes = topic.partitions.iter().flat_map(|it| &it.metadata).map(|it| it.len());
+                    let entry_bytes = topic.partitions.len() * (topic.name.len() + 2 * PARTITION_BYTES);
+                    self.reserve(entry_bytes + metadata_bytes.sum::<usize>())?;
                     for it in topic.partitions.iter().filter(|it| it.error_code == 0 && it.committed_offset >= 0) {
                         let metadata = it.metadata.as_deref().unwrap_or_default().to_owned();
                         let position =
@@ -169,7 +181,7 @@ impl AdminClient {
                 for group in &response.groups {
                     let mut positions = BTreeMap::new();
                     for topic in group.topics.iter() {
-                        self.reserve_names(&topic.topic_name, topic.partitions.len(), 3)?;
+                        self.reserve_entries([(&*topic.topic_name, topic.partitions.len())], 2 * PARTITION_BYTES)?;
                         for it in &topic.partitions {
                             let position = GroupPartition {
                                 committed: Some(it.start_offset).filter(|offset| *offset >= 0),

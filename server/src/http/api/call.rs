@@ -20,7 +20,7 @@ use crate::gateway::login::{Grant, HttpPeer, Logins};
 use crate::gateway::sessions::{SessionKey, Sessions};
 use crate::http::body::{CONTENT_TYPE_EVENTS, retaining, to_json};
 use crate::http::problem::{ApiResult, Problem};
-use crate::http_memory::Charge;
+use crate::http_memory::RequestMemory;
 
 pub(super) const CONTENT_TYPE_JSON: &str = "application/json";
 /// A silent stream sends a comment after this time. The write also detects a client that has left.
@@ -43,7 +43,7 @@ pub(super) struct Call {
     pub session: Option<SessionKey>,
     /// `None` for a public endpoint.
     pub admin: Option<AdminClient>,
-    pub memory: Arc<Charge>,
+    pub memory: RequestMemory,
     pub is_change: bool,
     pub search_bytes_per_s: f64,
     /// The decoded parameters of the path, by name.
@@ -87,11 +87,11 @@ impl Call {
             Some(admin) if !self.is_change => admin.reserve(bytes),
             // A change that has been made must not be reported as failed. Its response is about as large as its request.
             _ => {
-                self.memory.force_grow(bytes);
+                self.memory.force_reserve(bytes);
                 Ok(())
             }
         })?;
-        let charge = self.memory.split_off(bytes.len());
+        let charge = self.memory.hand_over(bytes.len());
         Ok(retaining(bytes, charge))
     }
 
@@ -108,9 +108,8 @@ impl Call {
     }
 
     /// Begins a response of server-sent events, and calls `step` until it fails or the client disconnects. `step`
-    /// returns the pause before the next call. A failure becomes the last event, with the name `error`. After each call,
-    /// all memory but `reserved` bytes is released.
-    pub(super) fn stream(&self, reserved: usize, mut step: impl FnMut(&mut EventStream<'_>) -> ApiResult<Duration>) {
+    /// returns the pause before the next call. A failure becomes the last event, with the name `error`.
+    pub(super) fn stream(&self, mut step: impl FnMut(&mut EventStream<'_>) -> ApiResult<Duration>) {
         let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
         let chunks =
             futures_lite::stream::poll_fn(move |cx| receiver.poll_recv(cx).map(|it| it.map(Ok::<_, std::io::Error>)));
@@ -118,12 +117,13 @@ impl Call {
         let headers = [(CONTENT_TYPE.as_str(), CONTENT_TYPE_EVENTS), ("x-accel-buffering", "no")];
         self.respond((headers, Body::from_stream(chunks)).into_response());
         let mut stream = EventStream { call: self, sender, sent_at: None };
+        let allocated_bytes = self.memory.allocated_bytes();
         while !stream.sender.is_closed() {
             if stream.sent_at.is_none_or(|sent_at| now() >= sent_at + KEEP_ALIVE) {
                 stream.send_bytes(Bytes::from_static(b":\n\n"));
             }
             let result = self.check_grant().and_then(|()| step(&mut stream));
-            self.memory.shrink_to(reserved);
+            self.memory.end_step(allocated_bytes);
             match result {
                 Ok(pause) => sleep(pause),
                 Err(problem) => {

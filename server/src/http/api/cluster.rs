@@ -118,11 +118,10 @@ pub(super) struct EventStreamQuery {
 }
 
 pub(super) fn event_stream(call: &Call, query: EventStreamQuery) -> ApiResult<()> {
-    let reserved = call.memory.bytes();
     let newest_ms = call.admin().events(i64::MIN)?.last().map_or(i64::MIN, |event| event.time_ms);
     let resumed_ms = call.last_event_id.as_ref().and_then(|id| id.parse().ok());
     let mut after_ms = resumed_ms.or(query.after_ms).unwrap_or(newest_ms);
-    call.stream(reserved, |stream| {
+    call.stream(|stream| {
         for event in call.admin().events(after_ms)? {
             after_ms = event.time_ms;
             stream.send("event", Some(&after_ms.to_string()), &event)?;

@@ -59,7 +59,7 @@ pub(super) fn delete(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
 pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupMember>> {
     let mut members = call.admin().existing_group(call.name("group"))?.members;
     members.sort_by(|one, other| one.id.cmp(&other.id));
-    query.select(members, |member| member.id.clone())
+    query.select(members, |member| member.id.to_string())
 }
 
 pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {

@@ -151,11 +151,10 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
         None => RecordReader::new(call.admin(), topic, options)?,
     };
     let pause = STREAM_PAUSE + STREAM_PAUSE_PER_PARTITION * reader.topic().partitions.len() as u32;
-    let reserved = call.memory.bytes();
     let poll_bytes = if query.sample { SAMPLE_POLL_BYTES } else { STREAM_POLL_BYTES };
     // Only a fetch needs Read. Its denial should be the status of the response.
     let mut first = Some(reader.poll(poll_bytes)?);
-    call.stream(reserved, |stream| {
+    call.stream(|stream| {
         let mut polled = first.take().map_or_else(|| reader.poll(poll_bytes), Ok)?;
         let mut skipped = polled.deleted.iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
         if query.sample {

@@ -39,7 +39,7 @@ use crate::gateway::sessions::SessionKey;
 use crate::http::body::header_text;
 use crate::http::origin::{check_host, check_origin, is_from_browser};
 use crate::http::problem::{ApiResult, Problem};
-use crate::http_memory::Charge;
+use crate::http_memory::{Charge, RequestMemory};
 use crate::runtime;
 use crate::security::caller::Caller;
 
@@ -58,11 +58,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(15);
 const BODY_FACTOR: usize = 4;
 /// The memory for each object and each element in a body.
 const VALUE_BYTES: usize = 128;
-/// The memory of a request without large values: its thread, and the buffers of its connections.
-const REQUEST_BYTES: usize = 128 << 10;
-/// The memory for the values that are derived from a broker's response, as a multiple of its size.
-const RESPONSE_FACTOR: usize = 8;
-const EXPLAIN_RESPONSE_FACTOR: usize = 16;
+/// The memory of a request without large values.
+const REQUEST_BYTES: usize = 96 << 10;
 /// The time limits of each Kafka request with its retries.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -93,7 +90,12 @@ impl Api {
         node.config.shared.http_memory.on_growth(move || weak.upgrade().into_iter().for_each(|it| it.signal_shards()));
         let is_read_only = console.mode == ConsoleMode::ReadOnly;
         let (sessions, producers) = Default::default();
-        let access = Arc::new(Access { logins: Logins::new(node.clone()), sessions, producers, is_read_only });
+        let access = Arc::new(Access {
+            logins: Logins::new(node.clone(), console.is_explicit),
+            sessions,
+            producers,
+            is_read_only,
+        });
         let (callers, logins) = (Callers::new(node.clone()), Arc::new(Semaphore::new(MAX_LOGINS)));
         let api = Arc::new(Api { node, console, access, callers, logins });
         let cleaned = api.clone();
@@ -155,7 +157,7 @@ impl Api {
         }
         let parameters = RawPathParams::from_request_parts(&mut head, &()).await;
         let parameters = parameters.map_err(|_| Problem::invalid("A name in the path is not UTF-8"))?;
-        let memory = Arc::new(self.node.config.shared.http_memory.empty_charge());
+        let memory = self.node.config.shared.http_memory.empty_charge();
         let caller = grant.as_ref().filter(|_| !is_public).map(|grant| self.access.logins.caller(grant, &peer));
         let is_large = body.size_hint().upper().is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES as u64);
         let (upload, max_bytes) = match caller.clone().filter(|_| is_large) {
@@ -169,12 +171,7 @@ impl Api {
             Some(caller) => {
                 let permit = self.admit(caller, endpoint.workload).await?;
                 let timeout = if endpoint.effect == Effect::Change { CHANGE_TIMEOUT } else { READ_TIMEOUT };
-                let factor =
-                    if endpoint.workload == Workload::Explain { EXPLAIN_RESPONSE_FACTOR } else { RESPONSE_FACTOR };
-                (
-                    Some(AdminClient::new(permit.connections(), timeout).with_memory(memory.clone(), factor)),
-                    (Some(permit), None),
-                )
+                (Some(AdminClient::new(permit.connections(), timeout)), (Some(permit), None))
             }
             None => (None, (None, Some(self.login_permit().await?))),
         };
@@ -185,7 +182,7 @@ impl Api {
             grant,
             session,
             admin,
-            memory,
+            memory: RequestMemory::new(memory),
             search_bytes_per_s: self.node.search_bytes_per_s(),
             is_change: endpoint.effect == Effect::Change,
             parameters: parameters.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
@@ -197,9 +194,16 @@ impl Api {
             responder: RefCell::new(Some(responder)),
         };
         runtime::spawn_thread("http", move || {
-            if let Err(problem) = reserve_for(&call).and_then(|()| endpoint.run(&call)) {
+            if let Err(problem) = call.memory.measure(|| reserve_for(&call).and_then(|()| endpoint.run(&call))) {
                 call.respond(problem.into_response());
             }
+            tracing::debug!(
+                method = %endpoint.method,
+                path = endpoint.path,
+                allocated_bytes = call.memory.peak_bytes(),
+                uncharged_bytes = call.memory.peak_uncharged_bytes(),
+                "an HTTP request has ended"
+            );
             drop((call, permits, upload));
         })
         .map_err(no_thread)?;
@@ -329,7 +333,7 @@ fn reserve_for(call: &Call) -> ApiResult<()> {
     let bytes = REQUEST_BYTES + call.body.len() * BODY_FACTOR + values.count() * VALUE_BYTES;
     match &call.admin {
         Some(admin) => admin.reserve(bytes)?,
-        None => call.memory.force_grow(REQUEST_BYTES),
+        None => call.memory.force_reserve(bytes),
     }
     Ok(())
 }

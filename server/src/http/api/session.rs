@@ -37,6 +37,11 @@ pub(super) struct Session {
 
 fn reason_for_login(logins: &Logins, peer: &HttpPeer) -> String {
     match &logins.methods(peer)[..] {
+        [] if logins.anonymous_listener(peer).is_some() => {
+            "Beyond loopback, the console and the admin API are off for callers without a login. To admit everyone who \
+             can reach this port, start the node with --console on or --console read-only."
+                .to_owned()
+        }
         [] => {
             "No client listener of this node is reachable from all addresses of its HTTP port, and none offers a login \
                here. Bind --metrics to the address of a listener."
@@ -61,6 +66,12 @@ pub(super) fn login_problem(error: LoginError) -> Problem {
         LoginError::NotOffered => failed("No listener accepts this kind of login from this client."),
         LoginError::Rejected => failed("The user name and password, or the token, are not valid."),
         LoginError::TooManyFailures => Problem::too_many_requests("Too many logins from this address have failed."),
+        LoginError::Banned => Problem::new(
+            StatusCode::FORBIDDEN,
+            "Address not allowed",
+            "The limit max.connections.per.ip is 0 for this address.",
+        ),
+        LoginError::Limited(limit) => Problem::too_many_requests(&format!("The node has reached its limit {limit}.")),
     }
 }
 

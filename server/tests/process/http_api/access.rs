@@ -205,7 +205,9 @@ fn await_audit(files: &Folder, nodes: &[u8], event: &str, principal: &str, host:
         let mut lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         lines.find(|line| {
             let peer = line["peer"].as_str().and_then(|peer| peer.split(':').next());
-            line["event"] == event && line["principal"] == principal && peer == Some(host)
+            // Only a connection to a broker has a gateway.
+            let names_gateway = event == "authentication_failed" || line["gateway_node"] == 0;
+            names_gateway && line["event"] == event && line["principal"] == principal && peer == Some(host)
         })
     });
 }

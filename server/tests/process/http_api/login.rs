@@ -90,7 +90,7 @@ fn a_session_needs_both_secrets_and_ends_with_a_logout_or_a_new_password() {
 }
 
 #[test]
-fn failed_logins_are_limited_per_address() {
+fn failed_logins_are_limited_per_user_and_address() {
     let folder = Folder::new("http-failed-logins");
     // Without SCRAM, a failure is fast enough to reach the limit on a slow machine too.
     let properties = secure_properties() + "sasl.enabled.mechanisms=PLAIN\n";
@@ -107,9 +107,54 @@ fn failed_logins_are_limited_per_address() {
         assert!(guess.headers.contains_key("retry-after"), "{guess}");
         http.with_source([127, 0, 0, 2]).log_in("admin", PASSWORD);
         session.get("topics").expect(200);
+        // Behind a proxy, other users have the same address.
+        http.log_in("eve", PASSWORD);
         (http.try_log_in("admin", PASSWORD).status == 429).then_some(())
     });
     assert!(failures >= 20, "the limit was reached after {failures} failures");
+}
+
+#[test]
+fn connection_limits_apply_before_a_password_is_checked() {
+    let folder = Folder::new("http-login-limits");
+    let limits = "max.connections.per.ip.overrides=127.0.0.3:0,127.0.0.1:1\n";
+    let (broker, http) = start(&folder, "--listen SASL_PLAINTEXT://127.0.0.1:0", &(secure_properties() + limits));
+    let banned = http.with_source([127, 0, 0, 3]);
+    for password in ["guess", PASSWORD] {
+        banned.try_log_in("admin", password).expect_problem(403, "max.connections.per.ip");
+        banned.with_password("admin", password).get("topics").expect_problem(403, "max.connections.per.ip");
+    }
+    let kafka_client = Stage(broker.address).client();
+    await_some("the limit", || (http.try_log_in("admin", PASSWORD).status == 429).then_some(()));
+    drop(kafka_client);
+    // The connection that the API keeps for a caller does not count.
+    let admin = http.with_password("admin", PASSWORD);
+    admin.await_status("topics", 200);
+    admin.get("topics").expect(200);
+}
+
+#[test]
+fn the_connection_rate_limits_logins() {
+    let folder = Folder::new("http-login-rate");
+    let properties = secure_properties() + "sasl.enabled.mechanisms=PLAIN\nmax.connection.creation.rate=1\n";
+    let (_broker, http) = start(&folder, "--listen SASL_PLAINTEXT://127.0.0.1:0", &properties);
+    let limited = await_some("the limit", || Some(http.try_log_in("admin", PASSWORD)).filter(|it| it.status != 200));
+    limited.expect_problem(429, "max.connection.creation.rate");
+}
+
+#[test]
+fn beyond_loopback_anonymous_callers_need_the_console_flag() {
+    let folder = Folder::new("http-exposed");
+    let flags = "--listen 0.0.0.0:0 --advertise localhost:1 --insecure --metrics 0.0.0.0:0";
+    let (broker, http) = start(&folder, flags, "");
+    assert_rejected(&http, "--console on");
+    http.post("topics", json!({ "name": "t" })).expect(401);
+    assert_eq!(["/metrics", "/ready"].map(|path| http.get(path).status), [200; 2]);
+    assert!(broker.log().contains("set --console on"), "{}", broker.log());
+    broker.stop();
+
+    let (_broker, http) = start(&folder, &format!("{flags} --console on"), "");
+    assert_identity(&http, "User:ANONYMOUS", "anonymous");
 }
 
 #[test]

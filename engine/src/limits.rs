@@ -320,29 +320,35 @@ pub(crate) const COORDINATOR_LOAD_BYTES: usize = 1 << 20;
 
 /// Maximum number of regular expressions that a core matches against topic names at once.
 ///
-/// Allowing several keeps one expensive expression from delaying all others. The limit is low because each may take 16
-/// MiB when compiled.
+/// Allowing several keeps one expensive expression from delaying all others. The limit is low because each may take
+/// [`PATTERN_BYTES`] when compiled.
 pub(crate) const MAX_CONCURRENT_REGEX_LOOKUPS: usize = 3;
 
-/// Maximum total bytes of committed offsets returned for one request that names the partitions it wants.
-///
-/// No real client needs this much. Without the limit, a request that names the same partition many times could exhaust
-/// memory.
-pub const NAMED_OFFSETS_BYTES: usize = 64 << 20;
+/// Maximum length in bytes of an id or name that a client chooses and a coordinator stores: a group id, member id,
+/// instance id, rack id, transactional id, protocol type or protocol name. Flink, Kafka Streams and Connect generate
+/// ids of a few hundred bytes.
+pub(crate) const MAX_ID_BYTES: usize = 2_048;
 
-/// Fixed memory overhead of a transactional id with a transaction in progress, in bytes. The id's total memory use is
-/// estimated as this plus twice the size of its log record. An idle id is packed into about 35 bytes.
-///
-/// Unused ids are freed after `transactional.id.expiration.ms`.
-pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 400;
+/// Maximum bytes of records that a coordinator writes for a request that it may refuse, unless two records of the
+/// maximum size are larger. Kafka allows one batch, which has 1 MiB by default.
+pub(crate) const MAX_STEP_BYTES: usize = 4 << 20;
 
-/// Fixed memory overhead of one consumer group member in the coordinator, in bytes. The member's total memory use is
-/// estimated as this plus twice the size of its ids, protocols and assignment.
-pub(crate) const MEMBER_OVERHEAD_BYTES: usize = 800;
+/// Bytes of records after which a coordinator pauses work that it must not refuse, such as a deletion. The work
+/// continues in a further step.
+pub(crate) const INCREMENTAL_STEP_BYTES: usize = 1 << 20;
 
-/// Fixed memory overhead, in bytes, of each topic for which a consumer group has committed offsets. The offsets
-/// themselves are counted separately, at twice the size of their log records.
-pub(crate) const GROUP_TOPIC_BYTES: usize = 1_000;
+/// Maximum number of members of a group, whatever its configured maximum size. Many operations visit every member.
+pub(crate) const MAX_GROUP_MEMBERS: usize = 1 << 16;
+
+/// Maximum number of protocols in a JoinGroup request. Clients offer up to five, and each join compares all members'.
+pub(crate) const MAX_MEMBER_PROTOCOLS: usize = 32;
+
+/// Maximum number of distinct topics to which a group subscribes. More names do not fit into a member's record.
+pub(crate) const MAX_GROUP_TOPICS: usize = 1 << 17;
+
+/// Maximum number of pairs of a member and a subscribed topic in a group whose assignment the broker computes. The
+/// assignors visit each pair.
+pub(crate) const MAX_GROUP_SUBSCRIPTIONS: usize = 1 << 22;
 
 /// Batches remembered per producer to detect duplicates. Matches Kafka, whose idempotent producers keep at most five
 /// requests in flight.
@@ -408,12 +414,9 @@ pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 ///   lags behind the leader's, so it can still hold ranges that the leader has dropped.
 pub(crate) const SHARE_STATE_BATCHES: usize = 40_000;
 
-/// Memory that a share coordinator charges per share partition in bytes, excluding the group id and the state batches.
-pub(crate) const SHARE_STATE_BYTES: usize = 200;
-
 /// Upper bound on the size of one share partition's persisted state, in bytes. It allows 24 bytes for each state batch
-/// (an offset range with its delivery state), and 64 KiB for the group id.
-pub(crate) const MAX_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (64 << 10);
+/// (an offset range with its delivery state), and 128 KiB for the group id and the allocator's rounding.
+pub(crate) const MAX_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (128 << 10);
 
 /// Maximum number of consecutive records redelivered to a share consumer at a time, unless the consumer asked for more.
 ///
@@ -434,11 +437,12 @@ pub(crate) const SHARE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often idle and failed share partitions are checked for eviction.
 pub(crate) const SHARE_EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Memory limit in bytes for compiling and running one regular expression supplied by a client.
-///
-/// The limit is generous. The longest `name1|name2|...` pattern that fits in a request needs only about 4 MiB, even if
-/// case-insensitive.
-pub(crate) const PATTERN_BYTES: usize = 16 << 20;
+/// Maximum size in bytes of the automaton of a regular expression supplied by a client. The longest `name1|name2|...`
+/// pattern that fits in a request stays below it, even if case-insensitive.
+pub(crate) const PATTERN_BYTES: usize = 4 << 20;
+
+/// Maximum number of automaton states that matching one name may visit, which takes about 0.1 seconds.
+pub(crate) const MAX_PATTERN_VISITS: usize = 12_000_000;
 
 /// Time limit for matching a client's regular expression against all names. For 10,000 names an ordinary pattern takes
 /// milliseconds, but nested counted repetitions can take hours.

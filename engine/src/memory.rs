@@ -19,6 +19,7 @@
 //! permit from the node's [`Allowance`].
 
 mod allowance;
+pub(crate) mod heap;
 mod queue;
 mod spare;
 
@@ -177,7 +178,7 @@ const fn class_shares(class: Class) -> u64 {
         Class::Purgatory => 2,
         // Members, subscriptions and committed offsets: 300,000 offsets with 1 GiB per core.
         Class::Groups => 4,
-        // Over a million idle ids, or 80,000 open transactions, with 1 GiB per core; see `TRANSACTIONAL_ID_BYTES`.
+        // Over a million idle ids, or 15,000 open transactions, with 1 GiB per core.
         Class::Transactions => 3,
         // With 1 GiB per core: the indexes of about twenty 1 GiB segments, or of thousands of small ones.
         Class::Indexes => 1,

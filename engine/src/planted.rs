@@ -681,11 +681,21 @@ pub enum Bug {
     LoadEndsWithRequest,
     /// Deliberate bug: bytes from the store are served without verifying their checksum (TS3).
     RemoteChecksumIgnored,
+    /// Deliberate bug: a consumer group holds an uncharged copy of the member id for each assigned partition, and an
+    /// upgrade keeps partitions that do not exist. Ids have no length limit.
+    CopiesMemberIdPerPartition,
+    /// Deliberate bug: an offset commit writes a record for every element, also for a repeated partition, and the size
+    /// of the step has no limit. Ids have no length limit.
+    UnboundedOffsetCommit,
 }
 
 impl Bug {
-    /// The deliberate bugs in tiered storage that the server's randomized simulation must detect. Scripted test scenarios
-    /// cover additional ones.
+    /// The deliberate bugs that let a client use memory that is not charged. The generator of requests must detect
+    /// them.
+    pub const MEMORY_BUGS: [Bug; 2] = [Bug::CopiesMemberIdPerPartition, Bug::UnboundedOffsetCommit];
+
+    /// The deliberate bugs in tiered storage that the server's randomized simulation must detect. Scripted test
+    /// scenarios cover additional ones.
     pub const TIERED_BUGS: [Bug; 8] = [
         Bug::EvictsBeforeCommit,
         Bug::CommitsBeforePuts,

@@ -27,9 +27,6 @@ pub const MAX_IDLE_READ_BYTES: usize = 32 << 10;
 /// Maximum bytes per socket write. [`WRITE_TIMEOUT`] applies to each write.
 pub const MAX_WRITE_BYTES: usize = 1 << 20;
 
-/// Maximum length of a share group id in bytes. Every share partition stores the id.
-pub const MAX_SHARE_GROUP_ID_BYTES: usize = 512;
-
 /// Delay before responding with SHARE_SESSION_LIMIT_REACHED, which slows the client's retries.
 pub const SHARE_SESSION_LIMIT_DELAY: Duration = Duration::from_secs(1);
 

@@ -8,20 +8,27 @@
 //! durable, so that clients never see state that a crash could undo. If an append fails, the driver discards the state
 //! machine and rebuilds it by replay; there is no other rollback.
 //!
+//! The records of one step are limited. A request whose records would exceed `Context::max_step_bytes` is refused
+//! before they are built. Work that must not be refused, such as a deletion, stops when `Step::is_full` and continues
+//! in a further step.
+//!
 //! This module does no I/O and reads no clock: the caller passes in the time.
 
 pub mod group;
+pub mod ids;
 pub(crate) mod offsets;
 pub mod pattern;
 pub mod share_state;
 mod snapshots;
 pub mod transaction;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 
+use crate::limits::{INCREMENTAL_STEP_BYTES, MAX_STEP_BYTES};
 use crate::protocol::{DecodeError, ErrorCode, Uuid};
 use crate::stats::limits::Limit;
 use crate::version::Version;
@@ -42,9 +49,9 @@ pub const TRANSACTION_TOPIC: &str = "__transaction_state";
 /// The internal topic that stores the state of share partitions.
 pub(crate) const SHARE_TOPIC: &str = "__share_group_state";
 
-/// Maximum length in bytes of the prefix of a generated member id. The prefix is the client id or group instance id. It
-/// is truncated so that the whole member id fits the protocol's string limit of 32,767 bytes.
-const MAX_MEMBER_ID_PREFIX_BYTES: usize = 32_000;
+/// Maximum length in bytes of the prefix of a generated member id, which then has 512 bytes. The prefix is the client
+/// id or group instance id.
+const MAX_MEMBER_ID_PREFIX_BYTES: usize = 475;
 
 /// A number that matches a coordinator's reply to its request. The caller gives each request a unique number, and
 /// receives exactly one reply for it.
@@ -120,10 +127,19 @@ impl Context<'_> {
         self.memory_left = self.memory_left.saturating_sub(self.reserved_memory);
     }
 
-    /// Generates a member id of the form `name-UUID`. A very long name is truncated so that the id fits in a protocol
-    /// string.
+    /// Returns the most bytes of records that a request may produce, unless it continues in further steps.
+    fn max_step_bytes(&self) -> usize {
+        MAX_STEP_BYTES.max(self.max_record_bytes.saturating_mul(2))
+    }
+
+    /// Generates a member id of the form `name-UUID`. A long name is shortened.
     pub(crate) fn member_id(&mut self, name: &str) -> String {
-        format!("{}-{}", &name[..name.floor_char_boundary(MAX_MEMBER_ID_PREFIX_BYTES)], self.random_id())
+        let mut prefix = &name[..name.floor_char_boundary(MAX_MEMBER_ID_PREFIX_BYTES)];
+        if ids::are_unlimited() {
+            // The id must still fit in a protocol string.
+            prefix = &name[..name.floor_char_boundary(32_000)];
+        }
+        [prefix, &self.random_id()].join("-")
     }
 
     /// Returns a random id in the format of Java's `UUID.randomUUID`.
@@ -140,6 +156,8 @@ impl Context<'_> {
 pub(crate) struct Topics {
     by_name: BTreeMap<String, TopicInfo>,
     names: BTreeMap<Uuid, String>,
+    /// The number of partitions of all topics.
+    partitions: usize,
     change_count: u64,
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
     /// The broker's defaults for the assignment intervals.
@@ -159,9 +177,9 @@ impl Topics {
     /// Creates topic metadata for tests that contains the given topics.
     #[cfg(test)]
     pub(crate) fn new(topics: impl IntoIterator<Item = (String, TopicInfo)>) -> Topics {
-        let by_name: BTreeMap<_, _> = topics.into_iter().collect();
-        let names = by_name.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
-        Topics { by_name, names, ..Topics::default() }
+        let mut all = Topics::default();
+        topics.into_iter().for_each(|(name, topic)| all.insert(&name, topic));
+        all
     }
 
     /// Replaces the config overrides of `group`. The keys are Kafka's group config names.
@@ -185,7 +203,9 @@ impl Topics {
     /// Adds a topic, replacing any topic of the same name.
     pub(crate) fn insert(&mut self, name: &str, topic: TopicInfo) {
         self.change_count += 1;
+        self.partitions += topic.partitions as usize;
         if let Some(before) = self.by_name.insert(name.to_owned(), topic) {
+            self.partitions -= before.partitions as usize;
             self.names.remove(&before.id);
         }
         self.names.insert(topic.id, name.to_owned());
@@ -198,6 +218,7 @@ impl Topics {
         let name = self.names.remove(&id)?;
         match self.by_name.get(&name) {
             Some(topic) if topic.id == id => {
+                self.partitions -= topic.partitions as usize;
                 self.by_name.remove(&name);
                 Some(name)
             }
@@ -291,9 +312,28 @@ pub(crate) struct Step {
     /// The baselines whose offsets the caller should report with [`GroupRequest::SetBaselines`], before it sends
     /// `replies`.
     pub new_baselines: Vec<NewBaselines>,
+    /// The remainder of a request that has filled the step. The caller must handle it next, and its reply answers the
+    /// original request.
+    pub continuation: Option<GroupRequest>,
+    /// The number of `records` that [`Step::size_bytes`] has measured, and their size.
+    measured: Cell<(usize, usize)>,
 }
 
 impl Step {
+    /// Returns the size of the records so far, in bytes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        let (count, bytes) = self.measured.get();
+        let bytes = bytes + self.records[count..].iter().map(Record::size_bytes).sum::<usize>();
+        self.measured.set((self.records.len(), bytes));
+        bytes
+    }
+
+    /// Returns true if incremental work must stop adding records. Such work may be unfinished if this is true
+    /// afterwards.
+    pub(crate) fn is_full(&self) -> bool {
+        self.size_bytes() >= INCREMENTAL_STEP_BYTES
+    }
+
     /// Returns a coordinator output that appends no records and rejects the request identified by `ticket` with
     /// `error`.
     pub(crate) fn rejected(ticket: Ticket, error: ErrorCode) -> Step {
@@ -496,15 +536,18 @@ impl StateMachine {
 
     /// Stores the topics that match a subscription regex, as found by a background lookup from
     /// [`StateMachine::regex_lookup`].
-    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
+    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex, memory_left: usize) {
         if let StateMachine::Group(groups) = self {
-            groups.store_resolved_regex(resolved_regex);
+            groups.store_resolved_regex(resolved_regex, memory_left);
         }
     }
 
     /// Handles a request and returns the records to append and the replies to send. The reply to this request is tagged
     /// with `ticket`; if the request has to wait, a later call returns it.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: Request) -> Step {
+        if let Err(error) = request.check_ids() {
+            return Step::rejected(ticket, error);
+        }
         match (self, request) {
             (StateMachine::Group(groups), Request::Group(request)) => groups.handle(context, ticket, request),
             (StateMachine::Transaction(transactions), Request::Transaction(request)) => {
@@ -519,6 +562,8 @@ impl StateMachine {
 
     /// Notifies the coordinator that the cluster's topics, given in `context.topics`, have changed. `removed` lists the
     /// deleted topics by name and id. `None` means that the caller does not know which were deleted.
+    ///
+    /// If the step [is full](Step::is_full), the caller must repeat the call.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         match self {
             StateMachine::Group(groups) => groups.topics_changed(context, removed),
@@ -545,7 +590,7 @@ impl StateMachine {
         }
     }
 
-    /// Returns the estimated size of the in-memory state, in bytes.
+    /// Returns an upper limit on the size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             StateMachine::Group(groups) => groups.memory_bytes(),

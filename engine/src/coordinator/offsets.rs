@@ -3,15 +3,18 @@
 //! Invariant: the store equals the result of replaying the log in order, and a transactional offset takes effect only
 //! with its commit marker. The groups decide whether a commit is allowed.
 
+mod map;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::snapshots::{SnapshotChunk, SnapshotProgress};
 use super::{Producer, Record, Step};
-use crate::limits::GROUP_TOPIC_BYTES;
+use crate::memory::heap::{entry_bytes, map_bytes, node_bytes, shared_bytes, tree_bytes};
 use crate::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommitValue};
 use crate::protocol::value::{decode_key, encode_key, encode_value};
 use crate::protocol::{DecodeError, Decoder, Message, RecordData, Uuid};
+use map::{ByTopic, Name, OffsetMap};
 
 /// The `OffsetCommitValue` version to write. Burrow and other readers of the log do not know version 4, which has the
 /// topic id. The id therefore follows the value, where these readers ignore it.
@@ -52,15 +55,20 @@ impl CommittedOffset {
         let topic_id = self.topic_id.as_ref().map_or(&[][..], |id| &id.0);
         Record { key: key(group, topic, partition), value: Some([&value, topic_id].concat().into()) }
     }
-
-    /// Returns the estimated size of the offset's record, in bytes.
-    fn size_bytes(&self, group: &str, topic: &str) -> u64 {
-        (group.len() + topic.len() + self.metadata.len()) as u64 + RECORD_BYTES
-    }
 }
 
-/// Estimated size of an offset record in bytes, excluding its strings.
-const RECORD_BYTES: u64 = 62;
+/// Maximum size of an offset record in bytes, excluding its strings.
+const RECORD_BYTES: usize = 92;
+/// Memory of a topic in the index of groups by topic, besides its groups. A topic name has at most 249 bytes.
+const INDEXED_TOPIC_BYTES: usize = node_bytes::<Name, ()>() + shared_bytes(249);
+/// Pending offsets that replace committed ones need no free memory while they take less than these bytes plus a quarter
+/// of the memory of the committed offsets. Transactional applications thus continue when the memory is exhausted.
+const FREE_PENDING_BYTES: usize = 32 << 10;
+
+/// Returns the maximum size of an offset's record in the log, in bytes.
+pub(crate) fn record_bytes(group: &str, topic: &str, metadata_len: usize) -> usize {
+    group.len() + topic.len() + metadata_len + RECORD_BYTES
+}
 
 /// A committed consumer offset and a sequence number. Offset commits are numbered in the order of their log records, so
 /// the number shows which of two commits is newer.
@@ -71,15 +79,15 @@ struct StoredOffset {
 }
 
 impl StoredOffset {
-    /// Returns the estimated bytes of memory that this offset uses if it was written by a transaction that is still
-    /// open.
-    fn pending_bytes(&self, group: &str, topic: &str) -> u64 {
-        2 * self.committed.size_bytes(group, topic) + GROUP_TOPIC_BYTES as u64
+    fn metadata_len(&self) -> usize {
+        self.committed.metadata.len()
     }
 }
 
-type Partitions = BTreeMap<i32, StoredOffset>;
-type ByTopic = BTreeMap<String, Partitions>;
+/// Committed offsets, by partition index.
+type Committed = OffsetMap<i32>;
+/// Offsets of open transactions, by partition index and producer id.
+type Pending = OffsetMap<(i32, i64)>;
 
 /// The result of looking up a group's offset for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,20 +103,15 @@ pub(crate) enum FetchedOffset<'a> {
 /// All committed offsets of a coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
-    groups: BTreeMap<String, ByTopic>,
+    committed: Committed,
     /// For each topic, the groups that have committed offsets for it.
-    by_topic: BTreeMap<String, BTreeSet<String>>,
-    /// Offsets of open transactions, by producer id and group.
-    pending: BTreeMap<i64, BTreeMap<String, ByTopic>>,
-    /// For each group, the ids of the producers with pending transactional offsets.
-    open: BTreeMap<String, BTreeSet<i64>>,
+    by_topic: BTreeMap<Name, BTreeSet<Name>>,
+    pending: Pending,
+    /// The keys of the pending offsets, by producer id and sequence number.
+    by_producer: BTreeMap<(i64, u64), OffsetKey>,
     sequence: u64,
     /// Estimated total record size of the committed offsets, in bytes.
-    bytes: u64,
-    /// Estimated memory use of the pending transactional offsets, in bytes.
-    pending_bytes: u64,
-    /// The number of (group, topic) pairs that have committed offsets.
-    pairs: usize,
+    bytes: usize,
     snapshot: Option<OffsetSnapshot>,
 }
 
@@ -143,7 +146,7 @@ struct OffsetSnapshot {
 }
 
 /// The key of a committed offset: group id, topic name and partition.
-type OffsetKey = (String, String, i32);
+type OffsetKey = (Name, Name, i32);
 
 impl Offsets {
     /// Commits a consumer offset: stores it in memory and adds its log record to the output in `step`. If `producer` is
@@ -171,61 +174,69 @@ impl Offsets {
     ) {
         self.sequence += 1;
         let stored = StoredOffset { committed, sequence: self.sequence };
-        match producer {
-            None => self.store(group, topic, partition, stored),
-            Some(producer) => {
-                entry(&mut self.open, group).insert(producer.id);
-                let by_topic = entry(self.pending.entry(producer.id).or_default(), group);
-                self.pending_bytes += stored.pending_bytes(group, topic);
-                let before = entry(by_topic, topic).insert(partition, stored);
-                self.pending_bytes -= before.map_or(0, |before| before.pending_bytes(group, topic));
-            }
+        let Some(Producer { id, .. }) = producer else { return self.store(group, topic, partition, stored) };
+        if let Some(before) = self.pending.insert(group, topic, (partition, id), stored) {
+            self.by_producer.remove(&(id, before.sequence));
         }
+        let (group, topic) = self.pending.names(group, topic).expect("the offset was just inserted");
+        self.by_producer.insert((id, self.sequence), (group, topic, partition));
     }
 
     fn store(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
-        self.bytes += stored.committed.size_bytes(group, topic);
-        let partitions = entry(entry(&mut self.groups, group), topic);
-        if partitions.is_empty() {
-            entry(&mut self.by_topic, topic).insert(group.to_owned());
-            self.pairs += 1;
+        self.bytes += record_bytes(group, topic, stored.metadata_len());
+        if let Some(before) = self.committed.insert(group, topic, partition, stored) {
+            self.bytes -= record_bytes(group, topic, before.metadata_len());
+            return;
         }
-        let before = partitions.insert(partition, stored);
-        self.bytes -= before.map_or(0, |before| before.committed.size_bytes(group, topic));
+        let (group, topic) = self.committed.names(group, topic).expect("the offset was just inserted");
+        self.by_topic.entry(topic).or_default().insert(group);
     }
 
     /// Returns the estimated total record size of the committed offsets, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.bytes
+        self.bytes as u64
     }
 
-    /// Returns the estimated memory use of all offsets, in bytes.
+    /// Returns an upper limit on the memory use of all offsets, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        (2 * self.bytes + self.pending_bytes) as usize + GROUP_TOPIC_BYTES * self.pairs
+        let deferred = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.deferred.len());
+        let roots = usize::from(!self.committed.groups.is_empty()) + usize::from(!self.pending.groups.is_empty());
+        self.committed.bytes
+            + self.pending.bytes
+            + roots * node_bytes::<Name, ByTopic<i32>>()
+            + map_bytes(&self.by_topic)
+            + self.by_topic.len() * INDEXED_TOPIC_BYTES
+            + map_bytes(&self.by_producer)
+            + tree_bytes::<OffsetKey, ()>(deferred)
     }
 
-    /// Estimates by how many bytes memory use grows if an offset is committed. `metadata` is the length of its metadata
-    /// string.
+    /// Estimates by how many bytes memory use grows if `group` commits offsets. `offsets` yields the topic, partition
+    /// and length of the metadata of each, sorted by topic and without a repeated partition.
     ///
-    /// A new offset counts in full. Overwriting an existing offset counts only the increase in metadata length.
-    ///
-    /// An overwrite in a transaction keeps both values until the transaction ends. It counts in full if such pending
-    /// offsets already use more memory than all committed ones.
-    pub(crate) fn growth(
+    /// A new offset counts in full. Overwriting an offset counts only the increase in metadata length. In a transaction
+    /// the old value stays until the end, which counts beyond [`FREE_PENDING_BYTES`].
+    pub(crate) fn growth<'t>(
         &self,
         group: &str,
-        topic: &str,
-        partition: i32,
-        metadata: usize,
+        offsets: impl Iterator<Item = (&'t str, i32, usize)>,
         in_transaction: bool,
     ) -> usize {
-        let topic_of_group = self.groups.get(group).and_then(|topics| topics.get(topic));
-        let allows_second_copy = !in_transaction || self.pending_bytes <= 2 * self.bytes;
-        let known = topic_of_group.and_then(|partitions| partitions.get(&partition)).filter(|_| allows_second_copy);
-        match known {
-            Some(known) => 2 * metadata.saturating_sub(known.committed.metadata.len()),
-            None => 2 * (group.len() + topic.len() + metadata + RECORD_BYTES as usize) + GROUP_TOPIC_BYTES,
+        let mut new_bytes = if self.committed.groups.contains_key(group) { 0 } else { Pending::group_bytes(group) };
+        let mut copy_bytes = Pending::group_bytes(group);
+        let index_bytes = if in_transaction { entry_bytes::<(i64, u64), OffsetKey>() } else { 0 };
+        let mut previous_topic = None;
+        for (topic, partition, metadata_len) in offsets {
+            let partitions = self.committed.partitions(group, topic);
+            if previous_topic.replace(topic) != Some(topic) {
+                *(if partitions.is_some() { &mut copy_bytes } else { &mut new_bytes }) += Pending::topic_bytes(topic);
+            }
+            let bytes_of = |metadata_len| Pending::offset_bytes(group, topic, metadata_len) + index_bytes;
+            let known_bytes = partitions.and_then(|it| it.get(&partition)).map_or(0, |it| bytes_of(it.metadata_len()));
+            new_bytes += bytes_of(metadata_len).saturating_sub(known_bytes);
+            copy_bytes += known_bytes;
         }
+        let free_bytes = (FREE_PENDING_BYTES + self.committed.bytes / 4).saturating_sub(self.pending.bytes);
+        new_bytes + if in_transaction { copy_bytes.saturating_sub(free_bytes) } else { 0 }
     }
 
     /// Looks up a partition's committed offset. With `stable`, returns `Unstable` if an open transaction may still
@@ -234,30 +245,34 @@ impl Offsets {
         if stable && self.is_pending(group, topic, partition) {
             return FetchedOffset::Unstable;
         }
-        let stored = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
+        let stored = self.committed.partitions(group, topic).and_then(|partitions| partitions.get(&partition));
         stored.map_or(FetchedOffset::Absent, |stored| FetchedOffset::Committed(&stored.committed))
     }
 
     /// Returns the topics and partitions for which the group has committed offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = i32>)> {
-        let topics = self.groups.get(group).into_iter().flatten();
-        topics.map(|(topic, partitions)| (topic.as_str(), partitions.keys().copied()))
+        let topics = self.committed.groups.get(group).into_iter().flatten();
+        topics.map(|(topic, partitions)| (&**topic, partitions.keys().copied()))
     }
 
     /// Returns the topics in which the group has committed or pending offsets. A topic may be repeated.
     pub(crate) fn topics_of<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a str> {
-        let producers = self.open.get(group).into_iter().flatten();
-        let pending = producers.filter_map(move |producer| self.pending.get(producer)?.get(group));
-        self.groups.get(group).into_iter().chain(pending).flat_map(BTreeMap::keys).map(String::as_str)
+        let committed = self.committed.groups.get(group).into_iter().flat_map(BTreeMap::keys);
+        committed.chain(self.pending.groups.get(group).into_iter().flat_map(BTreeMap::keys)).map(|topic| &**topic)
     }
 
     fn is_pending(&self, group: &str, topic: &str, partition: i32) -> bool {
-        is_pending(&self.open, &self.pending, group, topic, partition)
+        self.pending.producers(group, topic, partition).next().is_some()
     }
 
     /// Returns true if the group has any offsets, either committed or pending in an open transaction.
     pub(crate) fn has_any(&self, group: &str) -> bool {
-        self.groups.contains_key(group) || self.open.contains_key(group)
+        self.committed.groups.contains_key(group) || self.pending.groups.contains_key(group)
+    }
+
+    /// Returns the first id within `from` of a group that has committed offsets.
+    pub(crate) fn first_group(&self, from: Bound<&str>) -> Option<&str> {
+        self.committed.groups.range::<str, _>((from, Bound::Unbounded)).next().map(|(group, _)| &**group)
     }
 
     /// Deletes a partition's committed and pending offsets, and writes a tombstone if there were any.
@@ -267,96 +282,106 @@ impl Offsets {
         }
     }
 
-    /// Removes all offsets of a group.
+    /// Deletes the offsets of a group in a topic for which `is_removed` returns true, until `step` is full.
+    fn remove_if(&mut self, group: &str, topic: &str, is_removed: impl Fn(&CommittedOffset) -> bool, step: &mut Step) {
+        let committed = self.committed.partitions(group, topic).into_iter().flatten().map(|(index, it)| (*index, it));
+        let pending = self.pending.partitions(group, topic).into_iter().flatten().map(|((index, _), it)| (*index, it));
+        let removed = committed.chain(pending).filter(|(_, stored)| is_removed(&stored.committed));
+        for partition in Vec::from_iter(removed.map(|(partition, _)| partition)) {
+            if step.is_full() {
+                return;
+            }
+            self.remove(group, topic, partition, step);
+        }
+    }
+
+    /// Deletes the offsets of a group, until `step` is full.
     pub(crate) fn remove_group(&mut self, group: &str, step: &mut Step) {
-        let mut to_delete = BTreeSet::new();
-        collect_keys(&mut to_delete, group, self.groups.get(group).into_iter().flatten());
-        for producer in self.open.get(group).into_iter().flatten() {
-            let topics = self.pending.get(producer).and_then(|groups| groups.get(group));
-            collect_keys(&mut to_delete, group, topics.into_iter().flatten());
+        while !step.is_full() {
+            let Some(topic) = self.topics_of(group).next().map(str::to_owned) else { return };
+            self.remove_if(group, &topic, |_| true, step);
         }
-        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
-    /// Returns all topics that have committed or pending offsets.
-    pub(crate) fn topics(&self) -> BTreeSet<String> {
-        let pending = self.pending.values().flat_map(BTreeMap::values).flat_map(BTreeMap::keys);
-        self.by_topic.keys().chain(pending).cloned().collect()
-    }
-
-    /// Deletes all groups' offsets for a deleted topic.
+    /// Deletes the offsets of deleted topics, until `step` is full. Looks only at the topics in `names`, or at all if
+    /// it is `None`.
     ///
-    /// A new topic may have reused the name, so an offset is deleted only if `is_removed` returns true for the topic id
-    /// stored with it. That id is `None` if unknown.
-    pub(crate) fn remove_topic(&mut self, topic: &str, is_removed: impl Fn(Option<Uuid>) -> bool, step: &mut Step) {
-        let mut to_delete = BTreeSet::new();
-        let mut collect_removed = |group: &String, topics: &ByTopic| {
-            let stored =
-                topics.get(topic).into_iter().flatten().filter(|(_, stored)| is_removed(stored.committed.topic_id));
-            to_delete.extend(stored.map(|(partition, _)| (group.clone(), topic.to_owned(), *partition)));
+    /// A new topic may have reused the name, so an offset is deleted only if `is_removed` returns true for the topic's
+    /// name and the id stored with the offset. That id is `None` if unknown.
+    pub(crate) fn remove_topics(
+        &mut self,
+        names: Option<&BTreeSet<&str>>,
+        is_removed: impl Fn(&str, Option<Uuid>) -> bool,
+        step: &mut Step,
+    ) {
+        let indexed = match names {
+            Some(names) => Vec::from_iter(names.iter().filter_map(|name| self.by_topic.get_key_value(*name))),
+            None => Vec::from_iter(&self.by_topic),
         };
-        for group in self.by_topic.get(topic).into_iter().flatten() {
-            collect_removed(group, &self.groups[group]);
+        let committed = indexed.into_iter().flat_map(|(topic, groups)| groups.iter().map(move |group| (group, topic)));
+        let pending = self.pending.groups.iter().flat_map(|(group, topics)| topics.keys().map(move |it| (group, it)));
+        let pending = pending.filter(|(_, topic)| names.is_none_or(|names| names.contains(&***topic)));
+        let pairs = Vec::from_iter(committed.chain(pending).map(|(group, topic)| (group.clone(), topic.clone())));
+        for (group, topic) in pairs {
+            if step.is_full() {
+                return;
+            }
+            self.remove_if(&group, &topic, |committed| is_removed(&topic, committed.topic_id), step);
         }
-        for (group, topics) in self.pending.values().flatten() {
-            collect_removed(group, topics);
-        }
-        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
-    /// Deletes the offsets for which `is_expired(group, topic, offset)` is true, except those with a pending
-    /// transactional update.
-    pub(crate) fn expire(&mut self, is_expired: impl Fn(&str, &str, &CommittedOffset) -> bool, step: &mut Step) {
-        let mut to_delete = Vec::new();
-        for (group, topics) in &self.groups {
-            for (topic, partitions) in topics {
-                for (partition, stored) in partitions {
-                    if is_expired(group, topic, &stored.committed) && !self.is_pending(group, topic, *partition) {
-                        to_delete.push((group.clone(), topic.clone(), *partition));
-                    }
+    /// Deletes the offsets of `group` for which `is_expired(topic, offset)` is true, until `step` is full. An offset
+    /// with a pending transactional update stays. Returns the number of offsets that it has looked at.
+    pub(crate) fn expire(
+        &mut self,
+        group: &str,
+        is_expired: impl Fn(&str, &CommittedOffset) -> bool,
+        step: &mut Step,
+    ) -> usize {
+        let mut visits = 0;
+        let topics = Vec::from_iter(self.committed.groups.get(group).into_iter().flat_map(BTreeMap::keys).cloned());
+        for topic in topics {
+            let offsets = self.committed.partitions(group, &topic).into_iter().flatten().inspect(|_| visits += 1);
+            let expired = offsets.filter(|(_, stored)| is_expired(&topic, &stored.committed));
+            for partition in Vec::from_iter(expired.map(|(partition, _)| *partition)) {
+                if step.is_full() {
+                    return visits;
+                }
+                if !self.is_pending(group, &topic, partition) {
+                    self.remove(group, &topic, partition, step);
                 }
             }
         }
-        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
+        visits
     }
 
     /// Removes a partition's committed and pending offsets from memory. Returns true if there were any.
     fn remove_from_memory(&mut self, group: &str, topic: &str, partition: i32) -> bool {
-        let taken = take(&mut self.groups, group, topic, partition);
-        self.bytes -= taken.as_ref().map_or(0, |taken| taken.committed.size_bytes(group, topic));
-        if taken.is_some() && self.groups.get(group).is_none_or(|topics| !topics.contains_key(topic)) {
+        let producers = Vec::from_iter(self.pending.producers(group, topic, partition));
+        for id in &producers {
+            let pending = self.pending.remove(group, topic, &(partition, *id)).expect("the offset was just found");
+            self.by_producer.remove(&(*id, pending.sequence));
+        }
+        let Some(removed) = self.committed.remove(group, topic, &partition) else { return !producers.is_empty() };
+        self.bytes -= record_bytes(group, topic, removed.metadata_len());
+        if self.committed.partitions(group, topic).is_none() {
             let groups = self.by_topic.get_mut(topic).expect("every topic with offsets is in the by_topic index");
             groups.remove(group);
             if groups.is_empty() {
                 self.by_topic.remove(topic);
             }
-            self.pairs -= 1;
         }
-        let mut found = taken.is_some();
-        for producer in self.open.get(group).cloned().into_iter().flatten() {
-            let Some(groups) = self.pending.get_mut(&producer) else { continue };
-            let taken = take(groups, group, topic, partition);
-            self.pending_bytes -= taken.as_ref().map_or(0, |taken| taken.pending_bytes(group, topic));
-            found |= taken.is_some();
-        }
-        found
+        true
     }
 
     /// Applies the producer's pending offsets on commit, or discards them on abort.
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
-        let Some(groups) = self.pending.remove(&producer_id) else { return };
-        self.open.retain(|_, producers| {
-            producers.remove(&producer_id);
-            !producers.is_empty()
-        });
-        for (group, topics) in groups {
-            for (topic, partitions) in topics {
-                for (partition, stored) in partitions {
-                    self.pending_bytes -= stored.pending_bytes(&group, &topic);
-                    if committed {
-                        self.apply_transactional(&group, &topic, partition, stored);
-                    }
-                }
+        while let Some((&first, _)) = self.by_producer.range((producer_id, 0)..=(producer_id, u64::MAX)).next() {
+            let (group, topic, partition) = self.by_producer.remove(&first).expect("the key was just found");
+            let stored = self.pending.remove(&group, &topic, &(partition, producer_id));
+            let stored = stored.expect("every key in the index of producers has a pending offset");
+            if committed {
+                self.apply_transactional(&group, &topic, partition, stored);
             }
         }
     }
@@ -364,14 +389,16 @@ impl Offsets {
     /// Makes a consumer offset that was written in a transaction take effect, now that the transaction has committed.
     /// Does nothing if the group has committed a newer offset for the partition in the meantime.
     fn apply_transactional(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
-        let present = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
-        if present.is_some_and(|present| present.sequence > stored.sequence) {
+        let present = self.committed.partitions(group, topic).and_then(|partitions| partitions.get(&partition));
+        let sequence = stored.sequence;
+        if present.is_some_and(|present| present.sequence > sequence) {
             return;
         }
-        if let Some(snapshot) = self.snapshot.as_mut().filter(|snapshot| stored.sequence <= snapshot.start_sequence) {
-            snapshot.deferred.insert((group.to_owned(), topic.to_owned(), partition));
-        }
         self.store(group, topic, partition, stored);
+        if let Some(snapshot) = self.snapshot.as_mut().filter(|snapshot| sequence <= snapshot.start_sequence) {
+            let (group, topic) = self.committed.names(group, topic).expect("the offset was just stored");
+            snapshot.deferred.insert((group, topic, partition));
+        }
     }
 
     /// Starts a snapshot, which appends all committed offsets to the log again so that older records can be deleted.
@@ -407,13 +434,13 @@ impl Offsets {
     }
 
     fn scan(&mut self, snapshot: &mut OffsetSnapshot, chunk: &mut SnapshotChunk, step: &mut Step) {
-        let Offsets { groups, pending, open, sequence, .. } = self;
+        let Offsets { committed: OffsetMap { groups, .. }, pending, sequence, .. } = self;
         let from = snapshot.cursor.clone();
-        let first = from.as_ref().map_or(Bound::Unbounded, |(group, ..)| Bound::Included(group.as_str()));
-        let mut last: Option<(&String, &String, i32)> = None;
+        let first = from.as_ref().map_or(Bound::Unbounded, |(group, ..)| Bound::Included(&**group));
+        let mut last: Option<(&Name, &Name, i32)> = None;
         for (group, topics) in groups.range_mut::<str, _>((first, Bound::Unbounded)) {
             let from = from.as_ref().filter(|(of, ..)| of == group);
-            let first = from.map_or(Bound::Unbounded, |(_, topic, _)| Bound::Included(topic.as_str()));
+            let first = from.map_or(Bound::Unbounded, |(_, topic, _)| Bound::Included(&**topic));
             for (topic, partitions) in topics.range_mut::<str, _>((first, Bound::Unbounded)) {
                 let from = from.filter(|(_, of, _)| of == topic);
                 let first = from.map_or(Bound::Unbounded, |(_, _, partition)| Bound::Excluded(*partition));
@@ -428,7 +455,7 @@ impl Offsets {
                     if stored.sequence > snapshot.start_sequence {
                         continue;
                     }
-                    if is_pending(open, pending, group, topic, *partition) {
+                    if pending.producers(group, topic, *partition).next().is_some() {
                         snapshot.deferred.insert((group.clone(), topic.clone(), *partition));
                         continue;
                     }
@@ -442,7 +469,7 @@ impl Offsets {
     }
 
     fn write_deferred(&mut self, snapshot: &mut OffsetSnapshot, chunk: &mut SnapshotChunk, step: &mut Step) {
-        let Offsets { groups, pending, open, sequence, .. } = self;
+        let Offsets { committed: OffsetMap { groups, .. }, pending, sequence, .. } = self;
         snapshot.deferred.retain(|(group, topic, partition)| {
             if chunk.is_full() {
                 return true;
@@ -450,7 +477,7 @@ impl Offsets {
             chunk.count_visit();
             let stored = groups.get_mut(group).and_then(|topics| topics.get_mut(topic)?.get_mut(partition));
             let Some(stored) = stored.filter(|stored| stored.sequence <= snapshot.start_sequence) else { return false };
-            if is_pending(open, pending, group, topic, *partition) {
+            if pending.producers(group, topic, *partition).next().is_some() {
                 return true;
             }
             *sequence += 1;
@@ -461,8 +488,7 @@ impl Offsets {
     }
 
     fn has_pending_before(&self, snapshot: &OffsetSnapshot) -> bool {
-        let topics = self.pending.values().flat_map(|groups| groups.values().flat_map(BTreeMap::values));
-        topics.flat_map(BTreeMap::values).any(|stored| stored.sequence <= snapshot.start_sequence)
+        self.by_producer.keys().any(|(_, sequence)| *sequence <= snapshot.start_sequence)
     }
 
     /// Applies an offset record from the log. Returns the group id, or `None` for a tombstone.
@@ -510,53 +536,6 @@ impl Offsets {
 fn key(group: &str, topic: &str, partition: i32) -> bytes::Bytes {
     let key = OffsetCommitKey { group: group.into(), topic: topic.into(), partition };
     encode_key(&key).expect("group and topic names came from a request, so they fit in a record key")
-}
-
-/// Adds a (group, topic, partition) key to `to_delete` for each of the committed offsets in `topics`.
-fn collect_keys<'o>(
-    to_delete: &mut BTreeSet<OffsetKey>,
-    group: &str,
-    topics: impl IntoIterator<Item = (&'o String, &'o Partitions)>,
-) {
-    for (topic, partitions) in topics {
-        to_delete.extend(partitions.keys().map(|partition| (group.to_owned(), topic.clone(), *partition)));
-    }
-}
-
-/// Returns true if an open transaction has a pending offset for the partition.
-fn is_pending(
-    open: &BTreeMap<String, BTreeSet<i64>>,
-    pending: &BTreeMap<i64, BTreeMap<String, ByTopic>>,
-    group: &str,
-    topic: &str,
-    partition: i32,
-) -> bool {
-    let producers = open.get(group).into_iter().flatten();
-    producers
-        .filter_map(|producer| pending.get(producer)?.get(group)?.get(topic))
-        .any(|partitions| partitions.contains_key(&partition))
-}
-
-/// Returns the entry for `name`, inserting a default if needed. Allocates the key only on insertion.
-fn entry<'m, V: Default>(map: &'m mut BTreeMap<String, V>, name: &str) -> &'m mut V {
-    if !map.contains_key(name) {
-        map.insert(name.to_owned(), V::default());
-    }
-    map.get_mut(name).expect("the entry exists after insertion")
-}
-
-/// Removes and returns an offset, dropping any maps that become empty.
-fn take(groups: &mut BTreeMap<String, ByTopic>, group: &str, topic: &str, partition: i32) -> Option<StoredOffset> {
-    let topics = groups.get_mut(group)?;
-    let partitions = topics.get_mut(topic)?;
-    let taken = partitions.remove(&partition);
-    if partitions.is_empty() {
-        topics.remove(topic);
-    }
-    if topics.is_empty() {
-        groups.remove(group);
-    }
-    taken
 }
 
 #[cfg(test)]
@@ -652,9 +631,9 @@ mod tests {
         assert_eq!(step.records.len(), 1);
         offsets.on_transaction_ended(7, true);
         assert!(!offsets.has_any("g") && offsets.has_any("h"));
-        offsets.expire(|_, _, committed| committed.offset == 3, &mut step);
+        offsets.expire("h", |_, committed| committed.offset == 3, &mut step);
         assert!(!offsets.has_any("h"));
-        assert!(offsets.topics().is_empty() && offsets.by_topic.is_empty() && offsets.size_bytes() == 0);
+        assert!(offsets.memory_bytes() == 0 && offsets.by_topic.is_empty() && offsets.size_bytes() == 0);
     }
 
     /// The topic may be deleted and created again while no coordinator can write the tombstones.
@@ -662,7 +641,7 @@ mod tests {
     fn a_loaded_offset_keeps_its_topic_id() {
         let mut offsets = replayed(&[(None, offset(12).record("g", "t", 0))]);
         assert_eq!(offsets.fetch("g", "t", 0, false), FetchedOffset::Committed(&offset(12)));
-        offsets.remove_topic("t", |id| id == Some(TOPIC_ID), &mut Step::default());
+        offsets.remove_topics(Some(&["t"].into()), |_, id| id == Some(TOPIC_ID), &mut Step::default());
         assert_eq!(at(&offsets, 0), None);
     }
 
@@ -674,14 +653,13 @@ mod tests {
             let producer = producer.map(|id| Producer { id, epoch: 0 });
             (0..2).for_each(|partition| offsets.commit(group, topic, partition, offset(1), producer, &mut step));
         }
-        assert_eq!(offsets.topics(), ["t", "u"].map(str::to_owned).into());
         let mut step = Step::default();
-        offsets.remove_topic("t", |of| of != Some(TOPIC_ID), &mut step);
+        offsets.remove_topics(Some(&["t"].into()), |_, of| of != Some(TOPIC_ID), &mut step);
         assert!(step.records.is_empty(), "offsets with a different topic id are kept");
-        offsets.remove_topic("t", |of| of == Some(TOPIC_ID), &mut step);
+        offsets.remove_topics(Some(&["t"].into()), |_, of| of == Some(TOPIC_ID), &mut step);
         assert_eq!(step.records.len(), 6, "one tombstone per group and partition");
-        assert_eq!(offsets.topics(), ["u".to_owned()].into());
-        offsets.remove_topic("t", |_| true, &mut step);
+        assert!(offsets.topics_of("g").eq(["u"]));
+        offsets.remove_topics(Some(&["t"].into()), |_, _| true, &mut step);
         assert_eq!(step.records.len(), 6);
         offsets.on_transaction_ended(7, true);
         assert!(offsets.has_any("g") && !offsets.has_any("h") && !offsets.has_any("i"));

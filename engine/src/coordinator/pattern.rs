@@ -5,35 +5,82 @@
 //! except that a pattern is also rejected if it compiles to more than `PATTERN_BYTES`, has character classes that are
 //! too expensive to build, or is nested too deeply.
 //!
+//! A match runs a lazy DFA one byte at a time. A transition that the DFA has not cached may visit every state of the
+//! automaton, so the match counts such transitions and gives up after `MAX_PATTERN_VISITS`. The count does not depend
+//! on a clock.
+//!
 //! Invariant: a pattern must match the whole name. The tests compare against RE2/J's recorded results for several
 //! hundred patterns.
 
-use regex_automata::meta::Regex;
+use std::collections::BTreeSet;
 
-use crate::limits::PATTERN_BYTES;
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson::{self, WhichCaptures};
+use regex_automata::{Anchored, Input};
+
+use crate::limits::{MAX_PATTERN_VISITS, PATTERN_BYTES};
+
+/// The size of a pattern's cache of DFA states, in bytes. A large automaton gets the space for a few states instead.
+const CACHE_BYTES: usize = 512 << 10;
+
+/// Maximum length of a translated pattern, in bytes. The parser needs memory in proportion to it.
+const MAX_TRANSLATED_BYTES: usize = 256 << 10;
 
 /// A compiled regular expression in the RE2/J dialect.
 #[derive(Debug)]
-pub struct Pattern(Regex);
+pub struct Pattern {
+    dfa: DFA,
+    cache: Cache,
+}
+
+/// The error of a match that was given up because of its cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("matching the pattern against a name takes too long")]
+pub struct MatchTooExpensive;
 
 impl Pattern {
-    /// Compiles a pattern.
+    /// Compiles a pattern, which can take some tens of milliseconds.
     ///
     /// # Errors
     /// Returns the reason why the pattern is invalid, using RE2/J's message if RE2/J rejects it too.
     pub fn compile(pattern: &str) -> Result<Pattern, String> {
         let translated = Translator::new(pattern).translate()?;
-        let config = Regex::config().nfa_size_limit(Some(PATTERN_BYTES));
-        let built = Regex::builder().configure(config).build(&translated);
-        built.map(Pattern).map_err(|error| match error.size_limit() {
+        let config = thompson::Config::new().nfa_size_limit(Some(PATTERN_BYTES)).which_captures(WhichCaptures::None);
+        let built = thompson::Compiler::new().configure(config).build(&translated);
+        let nfa = built.map_err(|error| match error.size_limit() {
             Some(limit) => format!("the compiled pattern exceeds {limit} bytes"),
             None => "the pattern is nested too deeply".to_owned(),
-        })
+        })?;
+        let config = DFA::config().cache_capacity(CACHE_BYTES).skip_cache_capacity_check(true);
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|error| error.to_string())?;
+        Ok(Pattern { cache: dfa.create_cache(), dfa })
     }
 
-    /// Whether the pattern matches the whole text.
-    pub fn is_match(&self, text: &str) -> bool {
-        self.0.is_match(text)
+    /// Returns the most memory that the pattern holds, also after any number of matches, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        // The cache measures the length of its vectors, and their capacity can be twice that.
+        self.dfa.get_nfa().memory_usage() + 2 * self.cache.memory_usage().max(CACHE_BYTES)
+    }
+
+    /// Returns true if the pattern matches the whole text.
+    ///
+    /// # Errors
+    /// If the match would occupy the core for too long.
+    pub fn is_match(&mut self, text: &str) -> Result<bool, MatchTooExpensive> {
+        let Pattern { dfa, cache } = self;
+        let mut transitions_left = MAX_PATTERN_VISITS / dfa.get_nfa().states().len();
+        let input = Input::new(text).anchored(Anchored::Yes);
+        let mut state = dfa.start_state_forward(cache, &input).map_err(|_| MatchTooExpensive)?;
+        for byte in text.bytes() {
+            if state.is_dead() {
+                return Ok(false);
+            }
+            if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
+                transitions_left = transitions_left.checked_sub(1).ok_or(MatchTooExpensive)?;
+            }
+            state = dfa.next_state(cache, state, byte).map_err(|_| MatchTooExpensive)?;
+        }
+        dfa.next_eoi_state(cache, state).map(|state| state.is_match()).map_err(|_| MatchTooExpensive)
     }
 }
 
@@ -69,6 +116,10 @@ const UNICODE_CLASS_COST: usize = 1;
 /// visit every character in the class.
 const CASE_FOLDING_COST: usize = 50;
 
+/// The regex library sorts a class after each item that it adds. The square of the number of items, divided by this
+/// number, estimates the time in units of about 100 µs.
+const CLASS_SORTING_DIVISOR: usize = 10_000;
+
 /// The most characters that a range in a regex, such as `[a-z]`, may span and still count as cheap to compile in
 /// case-insensitive mode. The regex library has to case-fold every character in the range.
 const NARROW_RANGE: u32 = 256;
@@ -101,7 +152,7 @@ struct Translator<'p> {
     /// A stack with one entry per open parenthesis in the regex. Each entry holds the regex flags, such as
     /// case-insensitivity, to restore at the closing parenthesis.
     open: Vec<Flags>,
-    names: Vec<&'p str>,
+    names: BTreeSet<&'p str>,
     /// Whether a repetition operator such as `*` may follow the part of the regex that was just parsed.
     is_repeatable: bool,
     /// Whether the part of the regex that was just parsed is a repetition operator, such as `*` or `{2,3}`.
@@ -119,7 +170,7 @@ impl<'p> Translator<'p> {
             translated: String::with_capacity(2 * pattern.len()),
             flags: Flags::default(),
             open: Vec::new(),
-            names: Vec::new(),
+            names: BTreeSet::new(),
             is_repeatable: false,
             is_repeated: false,
             cost: 0,
@@ -134,7 +185,7 @@ impl<'p> Translator<'p> {
         if !self.open.is_empty() {
             return Err(MISSING_PAREN);
         }
-        if self.cost > MAX_CLASS_COST {
+        if self.cost > MAX_CLASS_COST || self.translated.len() > MAX_TRANSLATED_BYTES {
             return Err(
                 "the pattern has too many large character classes to compile within the broker's limit; simplify the \
                  regex",
@@ -280,10 +331,9 @@ impl<'p> Translator<'p> {
             if name.is_empty() || !name.bytes().all(|byte| byte == b'_' || byte.is_ascii_alphanumeric()) {
                 return Err(INVALID_NAME);
             }
-            if self.names.contains(&name) {
+            if !self.names.insert(name) {
                 return Err("duplicate capture group name");
             }
-            self.names.push(name);
             self.rest = rest;
             self.open_group();
             return Ok(());
@@ -360,7 +410,9 @@ impl<'p> Translator<'p> {
         let is_negated = self.eat("^");
         let mut inside = String::new();
         let (mut is_first, mut is_wide) = (true, false);
+        let mut items: usize = 0;
         while is_first || !self.rest.starts_with(']') {
+            items += 1;
             is_first = false;
             if let Some(class) = self.named_class()? {
                 inside.push_str(class);
@@ -382,6 +434,7 @@ impl<'p> Translator<'p> {
             is_wide |= high - low > NARROW_RANGE;
             push_range(&mut inside, low, high);
         }
+        self.cost += items * items / CLASS_SORTING_DIVISOR;
         if is_wide || inside.contains('^') {
             self.charge_folding();
         }
@@ -683,7 +736,9 @@ mod tests {
                 (fields.next().expect("the line has a pattern"), fields.next().expect("the line has a verdict"));
             let matched: Vec<_> = fields.collect();
             let here = match Pattern::compile(&pattern) {
-                Ok(compiled) => Ok(texts.iter().filter(|text| compiled.is_match(text)).cloned().collect::<Vec<_>>()),
+                Ok(mut compiled) => {
+                    Ok(texts.iter().filter(|text| compiled.is_match(text) == Ok(true)).cloned().collect::<Vec<_>>())
+                }
                 Err(reason) => Err(reason),
             };
             let agrees = match (&here, &*verdict) {
@@ -699,17 +754,36 @@ mod tests {
     }
 
     #[test]
+    fn an_ordinary_pattern_matches_any_number_of_names() {
+        let mut pattern = Pattern::compile(".*777.*").expect("the pattern is valid");
+        let bytes = pattern.memory_bytes();
+        let matches = (0..100_000).filter(|number| pattern.is_match(&format!("t-{number}")).expect("it is cheap"));
+        assert_eq!(matches.count(), 280);
+        assert_eq!(pattern.memory_bytes(), bytes);
+    }
+
+    #[test]
+    fn the_limits_hold_for_a_long_name_and_a_long_class() {
+        let mut pattern = Pattern::compile("(?:(?:[ab]?){1000}){20}").expect("the automaton is small enough");
+        assert_eq!(pattern.is_match("ab"), Ok(true));
+        assert_eq!(pattern.is_match(&"ab".repeat(1_000)), Err(MatchTooExpensive));
+        let class = String::from_iter(('\u{1000}'..'\u{5000}').rev().step_by(2));
+        assert!(Pattern::compile(&format!("[{class}]")).is_err());
+    }
+
+    #[test]
     fn long_patterns_compile_and_expensive_ones_are_rejected() {
         let names: Vec<_> = (0..1_150).map(|number| format!("team-{number:04}.orders.events-v1")).collect();
         let long = names.join("|");
         assert!(long.len() > 30_000, "the pattern is close to the protocol's length limit");
         for pattern in [long.clone(), format!("(?i){long}"), format!("({long})\\.(dead-letters|retries)?")] {
-            let compiled = Pattern::compile(&pattern).unwrap_or_else(|reason| panic!("{reason}"));
-            assert_eq!(compiled.is_match("team-0999.orders.events-v1"), !pattern.contains("dead"));
-            assert!(!compiled.is_match("team-1150.orders.events-v1"));
+            let mut compiled = Pattern::compile(&pattern).unwrap_or_else(|reason| panic!("{reason}"));
+            assert_eq!(compiled.is_match("team-0999.orders.events-v1"), Ok(!pattern.contains("dead")));
+            assert_eq!(compiled.is_match("team-1150.orders.events-v1"), Ok(false));
         }
-        let wide = Pattern::compile("[^.]{1,100}\\..{1,100}\\.\\w{1,200}").expect("large repetition counts compile");
-        assert!(wide.is_match("a.b.c"));
+        let mut wide =
+            Pattern::compile("[^.]{1,100}\\..{1,100}\\.\\w{1,200}").expect("large repetition counts compile");
+        assert_eq!(wide.is_match("a.b.c"), Ok(true));
         for pattern in ["(a{1000}){1000}", "((.{100}){100}){100}", "(\\pL{1000}){100}"] {
             assert!(Pattern::compile(pattern).is_err(), "{pattern} exceeds the size limit when expanded");
         }

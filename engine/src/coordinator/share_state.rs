@@ -475,12 +475,17 @@ impl ShareCoordinator {
         }
     }
 
-    /// Deletes the state of share partitions whose topic no longer exists.
+    /// Deletes the state of share partitions whose topic no longer exists, until the step is full.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         let is_removed = |key: &SharePartitionKey| context.topics.name(key.topic_id).is_none();
         let removed: Vec<SharePartitionKey> = self.states.keys().filter(|key| is_removed(key)).cloned().collect();
-        removed.iter().for_each(|key| self.remove_state(&mut step, key));
+        for key in removed {
+            if step.is_full() {
+                break;
+            }
+            self.remove_state(&mut step, &key);
+        }
         step
     }
 

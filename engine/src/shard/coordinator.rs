@@ -59,12 +59,15 @@ use trimming::LogTrimmer;
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;
-/// Maximum bytes of consumer group member data that the coordinator task copies into responses before it yields to
-/// other tasks.
+/// Maximum bytes of records, and of group member data in responses, that the coordinator task produces before it yields
+/// to other tasks.
 ///
 /// This bounds untracked memory. A response counts against the memory limit only once its request handler picks it up,
 /// which cannot happen until the coordinator task yields.
 const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
+/// The running time after which the coordinator task yields before its next step. A step of a large group can take
+/// milliseconds without producing a byte.
+const MAX_ROUND_TIME: Duration = Duration::from_millis(10);
 /// How long a coordinator waits for space in the full journal (write-ahead log) before it rejects a request.
 ///
 /// If the request has already changed the coordinator's in-memory state, the change cannot be persisted. The
@@ -117,9 +120,11 @@ pub(crate) struct Coordinators {
     /// When the coordinators' next timeout check should run, in monotonic milliseconds. A check that runs much later
     /// reveals that the core was paused.
     next_check_ms: Cell<u64>,
-    /// Bytes of consumer group member data copied into responses in the current iteration of the coordinator task's
-    /// loop. At [`MAX_COPIED_BYTES_PER_ROUND`], the task yields so that request handlers can pick up the responses.
+    /// Bytes of records and group member data that the coordinator task has produced since it last yielded; see
+    /// [`MAX_COPIED_BYTES_PER_ROUND`].
     copied_bytes: Cell<usize>,
+    /// The time that the coordinator task has spent in steps since it last yielded; see [`MAX_ROUND_TIME`].
+    round_time: Cell<Duration>,
     /// The earliest time of the coordinators' next timer tick, in monotonic milliseconds. A tick expires group sessions
     /// and transactions. It is postponed in either of these cases:
     ///
@@ -244,6 +249,7 @@ impl Coordinators {
             is_starved: Cell::default(),
             next_check_ms: Cell::default(),
             copied_bytes: Cell::default(),
+            round_time: Cell::default(),
             tick_at: Cell::default(),
             snapshot_after_bytes,
         }
@@ -525,11 +531,10 @@ impl Coordinators {
             for _ in 0..MAX_INPUTS_PER_ROUND {
                 let Some(input) = self.inputs.borrow_mut().pop_front() else { break };
                 self.process_input(input).await;
-                if self.copied_bytes.get() >= MAX_COPIED_BYTES_PER_ROUND {
+                if self.yield_if_round_is_over().await {
                     break;
                 }
             }
-            self.copied_bytes.set(0);
             self.tick_overdue().await;
             if !self.inputs.borrow().is_empty() {
                 self.context.io.yield_now().await;
@@ -548,6 +553,17 @@ impl Coordinators {
                 }
             }
         }
+    }
+
+    /// Yields to other tasks if the steps since the last call that did so were large or slow. Returns true if it did.
+    async fn yield_if_round_is_over(&self) -> bool {
+        let is_over = self.copied_bytes.get() >= MAX_COPIED_BYTES_PER_ROUND || self.round_time.get() >= MAX_ROUND_TIME;
+        if is_over {
+            self.copied_bytes.take();
+            self.round_time.take();
+            self.context.io.yield_now().await;
+        }
+        is_over
     }
 
     async fn tick_overdue(self: &Rc<Self>) {
@@ -575,6 +591,7 @@ impl Coordinators {
                 self.replicas.get().append_failed(id);
             }
             self.run_step(id, None, None, has_space, StateMachine::tick).await;
+            self.yield_if_round_is_over().await;
         }
     }
 
@@ -589,10 +606,16 @@ impl Coordinators {
                 if planted!(BackpressureBeforeDecision) && !has_space {
                     return reject(Some((ticket, reply)), ErrorCode::CoordinatorNotAvailable);
                 }
-                let action = move |machine: &mut StateMachine, context: &mut Context<'_>| {
-                    machine.handle(context, ticket, *request)
+                let mut continuation = None;
+                let action = |machine: &mut StateMachine, context: &mut Context<'_>| {
+                    let mut step = machine.handle(context, ticket, *request);
+                    continuation = step.continuation.take();
+                    step
                 };
                 self.run_step(id, Some((ticket, reply)), transaction, has_space, action).await;
+                if let Some(request) = continuation {
+                    self.continue_request(id, ticket, coordinator::Request::Group(request));
+                }
             }
             // Wait for the load to finish: it may restore state of a topic that has just been deleted.
             Input::TopicsChanged(id, Some(removed)) if !removed.is_empty() && self.is_loading(id) => {
@@ -600,10 +623,16 @@ impl Coordinators {
             }
             input if !self.has_coordinator_space() => self.defer_input(input),
             Input::TopicsChanged(id, removed) => {
-                let removed = removed.as_ref().map(|removed| &removed[..]);
-                let action =
-                    |machine: &mut StateMachine, context: &mut Context<'_>| machine.topics_changed(context, removed);
+                let mut is_full = false;
+                let action = |machine: &mut StateMachine, context: &mut Context<'_>| {
+                    let step = machine.topics_changed(context, removed.as_ref().map(|removed| &removed[..]));
+                    is_full = step.is_full();
+                    step
+                };
                 self.run_step(id, None, None, true, action).await;
+                if is_full {
+                    self.inputs.borrow_mut().push_front(Input::TopicsChanged(id, removed));
+                }
             }
             Input::MarkersWritten(id, markers) => {
                 let action = |machine: &mut StateMachine, context: &mut Context<'_>| {
@@ -613,6 +642,16 @@ impl Coordinators {
                 self.end_sending(id, &markers);
             }
         }
+    }
+
+    /// Queues the remainder of the request `ticket` ahead of all other inputs, so that no request sees it half done.
+    /// Does nothing if the request has failed meanwhile.
+    fn continue_request(&self, id: PartitionId, ticket: Ticket, request: coordinator::Request) {
+        let Some(reply) = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.tickets.remove(&ticket)) else {
+            return;
+        };
+        let queued = QueuedRequest { id, request: Box::new(request), transaction: None, reply, space_deadline: None };
+        self.inputs.borrow_mut().push_front(Input::Request(queued));
     }
 
     /// Requeues a coordinator event that cannot be handled yet.
@@ -663,7 +702,10 @@ impl Coordinators {
                 return reject(queued, ErrorCode::CoordinatorLoadInProgress);
             };
             slot.tickets.extend(queued);
+            let started = self.context.io.now();
             let step = self.with_context(id, now_ms, (has_space, slot.kind), |context| action(machine, context));
+            self.round_time.update(|time| time + self.context.io.now().since(started));
+            self.copied_bytes.update(|bytes| bytes + step.size_bytes());
             self.reserve.resize(&mut slot.reservation, machine.memory_bytes());
             self.count_reached_limit(slot.kind, &step);
             step
@@ -772,8 +814,8 @@ impl Coordinators {
         true
     }
 
-    /// Returns the snapshot mark for the last record of `step`, if one is due. If the step has no record, the mark waits
-    /// for the next step that has one.
+    /// Returns the snapshot mark for the last record of `step`, if one is due. If the step has no record, the mark
+    /// waits for the next step that has one.
     fn next_mark(&self, id: PartitionId, step: &Step) -> Option<Vec<u8>> {
         let mut slots = self.slots.borrow_mut();
         let unmarked = &mut slots.get_mut(&id)?.unmarked_snapshot;
@@ -823,8 +865,9 @@ impl Coordinators {
     /// Notifies the partition's coordinator that a marker ending the producer's transaction was appended to its log.
     pub(super) fn notify_coordinator_of_marker(&self, id: PartitionId, producer_id: i64, committed: bool) {
         let mut slots = self.slots.borrow_mut();
-        if let Some(SlotState::Active(machine)) = slots.get_mut(&id).map(|slot| &mut slot.state) {
+        if let Some(CoordinatorSlot { state: SlotState::Active(machine), reservation, .. }) = slots.get_mut(&id) {
             machine.on_transaction_ended(producer_id, committed);
+            self.reserve.resize(reservation, machine.memory_bytes());
         }
     }
 

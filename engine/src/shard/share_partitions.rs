@@ -3,6 +3,10 @@
 //! A [`SharePartition`] is the state machine. This module reads its records, persists its changes through the share
 //! coordinator and expires its acquisition locks. The state is loaded from the share coordinator on first use.
 //!
+//! The share partitions are charged to the memory for groups. Once they hold half of its limit, no further one is
+//! loaded, and each delivers new records only when it has none in flight. At the full limit, their ranges no longer
+//! split.
+//!
 //! Invariants:
 //! - An acknowledgement completes only when the share coordinator has the change on stable storage.
 //! - The result of a write is never applied to a share partition that has since been unloaded; each load has its own
@@ -27,6 +31,8 @@ use super::upcalls::{RequestRouter, Upcall};
 use crate::io::Instant;
 use crate::io::local::Notify;
 use crate::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
+use crate::memory::heap::{block_bytes, entry_bytes, node_bytes};
+use crate::memory::{Class, Reservation};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::protocol::ErrorCode;
 use crate::sharing::partition::{SharePartition, SharePartitionConfig};
@@ -35,12 +41,21 @@ use crate::stats::limits::Limit;
 /// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
 const LOCK_EXPIRY_GRANULARITY: Duration = Duration::from_millis(100);
 
+/// Memory of a share partition's entry in the maps and of its waiting fetches, in bytes.
+const ENTRY_BYTES: usize = size_of::<Entry>()
+    + entry_bytes::<PartitionId, BTreeMap<String, Box<Entry>>>()
+    + 2 * node_bytes::<String, Box<Entry>>();
+/// Memory of the task that loads a share partition and of its request, in bytes, without the group id.
+const LOAD_BYTES: usize = 2 << 10;
+
 /// The share partitions of one core.
 pub(crate) struct Shares {
     context: Rc<ShardContext>,
     fetcher: Rc<Fetcher>,
     router: Upcall<dyn RequestRouter>,
-    entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Entry>>>,
+    entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Box<Entry>>>>,
+    /// The sum of the entries' `charged_bytes`.
+    reservation: RefCell<Reservation>,
     last_load: Cell<u64>,
     /// When the timer that expires share consumers' record locks will next fire, in monotonic milliseconds. `None` if
     /// it is not armed for any lock.
@@ -60,6 +75,8 @@ struct Entry {
     /// first found. `None` if none were found. The share group waits only a limited time for such records to be
     /// repaired.
     corruption: Option<(i64, Instant)>,
+    /// The result of [`Entry::memory_bytes`] after the last change.
+    charged_bytes: usize,
 }
 
 enum State {
@@ -70,6 +87,15 @@ enum State {
 }
 
 impl Entry {
+    fn memory_bytes(&self, group: &str) -> usize {
+        let state_bytes = match &self.state {
+            State::Loading => LOAD_BYTES + 2 * block_bytes(group.len()),
+            State::Active(machine) => machine.memory_bytes(),
+            State::Failed(_) => 0,
+        };
+        ENTRY_BYTES + block_bytes(group.len()) + state_bytes
+    }
+
     fn wake(&mut self) {
         self.waiters.complete_all();
     }
@@ -82,6 +108,7 @@ impl Shares {
             fetcher: fetcher.clone(),
             router: router.clone(),
             entries: RefCell::default(),
+            reservation: RefCell::new(context.memory_budget.empty_reservation(Class::Groups)),
             last_load: Cell::default(),
             armed_ms: Cell::default(),
             notify: Notify::default(),
@@ -89,7 +116,27 @@ impl Shares {
     }
 
     fn with<T>(&self, id: PartitionId, group: &str, action: impl FnOnce(&mut Entry) -> T) -> Option<T> {
-        self.entries.borrow_mut().get_mut(&id)?.get_mut(group).map(action)
+        let mut entries = self.entries.borrow_mut();
+        let entry = entries.get_mut(&id)?.get_mut(group)?;
+        let result = action(entry);
+        let bytes = entry.memory_bytes(group);
+        self.charge(entry, bytes);
+        Some(result)
+    }
+
+    /// Sets the memory that is charged for `entry` to `bytes`.
+    fn charge(&self, entry: &mut Entry, bytes: usize) {
+        let before = std::mem::replace(&mut entry.charged_bytes, bytes);
+        if before != bytes {
+            let mut reservation = self.reservation.borrow_mut();
+            let total = reservation.bytes() - before + bytes;
+            reservation.force_resize(total);
+        }
+    }
+
+    /// Returns true if the share partitions hold less than the limit for groups divided by `divisor`.
+    fn holds_less_than_part(&self, divisor: usize) -> bool {
+        self.reservation.borrow().bytes() < self.context.memory_budget.limit(Class::Groups) / divisor
     }
 
     fn with_active<T>(&self, id: PartitionId, group: &str, action: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
@@ -104,6 +151,7 @@ impl Shares {
         let mut entries = self.entries.borrow_mut();
         let Some(groups) = entries.get_mut(&id) else { return };
         if let Some(mut entry) = groups.remove(group) {
+            self.charge(&mut entry, 0);
             entry.wake();
         }
         if groups.is_empty() {
@@ -114,6 +162,7 @@ impl Shares {
     /// Unloads the share partitions of all groups on partition `id` and wakes their waiting fetches.
     pub(super) fn close(&self, id: PartitionId) {
         for mut entry in self.entries.borrow_mut().remove(&id).into_iter().flat_map(BTreeMap::into_values) {
+            self.charge(&mut entry, 0);
             entry.wake();
         }
     }
@@ -170,7 +219,12 @@ impl Shares {
         GroupRules {
             rules: SharePartitionConfig {
                 max_deliveries: i16::try_from(number("share.delivery.count.limit")).unwrap_or(i16::MAX),
-                max_in_flight: number("share.partition.max.record.locks"),
+                max_in_flight: if self.holds_less_than_part(2) {
+                    number("share.partition.max.record.locks")
+                } else {
+                    1
+                },
+                may_grow: self.holds_less_than_part(1),
                 lock_ms: u64::try_from(number("share.record.lock.duration.ms")).unwrap_or(0),
                 may_renew: renewal.is_none_or(|enable| enable.trim().eq_ignore_ascii_case("true")),
             },

@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::limits::{MAX_SHARE_RANGES, SHARE_REDELIVERY_BATCH};
+use crate::memory::heap::{map_bytes, node_bytes};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 
@@ -56,6 +57,11 @@ impl RecordState {
         matches!(self, RecordState::Acknowledged | RecordState::Archived)
     }
 }
+
+/// The number of in-flight offset ranges for which every share partition has memory.
+const MIN_RANGES: usize = 10;
+/// Memory of the member id of an in-flight offset range, in bytes.
+const OWNER_BYTES: usize = 48;
 
 /// The acknowledge type that renews a lock (KIP-1222). It is the highest type.
 pub const RENEW: i8 = 4;
@@ -113,6 +119,8 @@ pub(crate) struct SharePartitionConfig {
     pub lock_ms: u64,
     /// Whether members may renew their locks (`share.renew.acknowledge.enable`).
     pub may_renew: bool,
+    /// False while memory is exhausted. An acknowledgement may then split ranges only up to [`MIN_RANGES`].
+    pub may_grow: bool,
 }
 
 /// An inclusive range of log offsets.
@@ -353,6 +361,19 @@ impl SharePartition {
     /// Returns the number of in-flight offset ranges; see [`MAX_SHARE_RANGES`].
     pub(crate) fn ranges(&self) -> usize {
         self.entries.len()
+    }
+
+    /// Returns an upper limit on the heap memory of the share partition, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let entries = map_bytes(&self.entries).max(node_bytes::<i64, InFlightEntry>());
+        entries + self.entries.len() * OWNER_BYTES + map_bytes(&self.gaps).max(node_bytes::<i64, i64>())
+    }
+
+    /// Returns the number of ranges that are added by changing the state of the records in `spans`, at most.
+    fn count_splits(&self, spans: impl Iterator<Item = Span>) -> usize {
+        let splits_before =
+            |offset: &i64| self.entries.range(..*offset).next_back().is_some_and(|(_, it)| it.last >= *offset);
+        spans.flat_map(|span| [span.first, span.last.saturating_add(1)]).filter(splits_before).count()
     }
 
     /// Returns true if the share partition can be unloaded: it has no locks or writes in progress.
@@ -673,6 +694,10 @@ impl SharePartition {
             return Err(NOT_ACQUIRED);
         }
         if self.entries.len() + 2 * changes.len() > MAX_SHARE_RANGES {
+            return Err(TOO_MANY_ENTRIES);
+        }
+        let free_ranges = MIN_RANGES.saturating_sub(self.entries.len());
+        if !config.may_grow && self.count_splits(changes.iter().map(|(span, _)| *span)) > free_ranges {
             return Err(TOO_MANY_ENTRIES);
         }
         let mut write = self.begin_write();

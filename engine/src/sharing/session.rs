@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::limits::SHARE_SESSION_PARTITION_BYTES;
+use crate::memory::heap::{entry_bytes, node_bytes};
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::stats::CoreStats;
@@ -65,7 +66,7 @@ pub enum ShareFetchAction {
 struct Session {
     /// The memory reserved for the session's partitions and ids.
     reservation: Reservation,
-    /// The bytes of memory counted for the session's group id and member id.
+    /// The bytes of memory counted for the session without its partitions.
     id_bytes: usize,
     connection: u64,
     /// The sessions that this share group member had before it reconnected, each as a connection id and its partitions.
@@ -112,6 +113,11 @@ impl Session {
         self.by_position.values().copied().collect()
     }
 }
+
+/// Memory of a session without its ids and partitions, in bytes: its entry in the cache, and the first node of its
+/// maps.
+const SESSION_BYTES: usize =
+    entry_bytes::<SessionKey, Session>() + node_bytes::<u64, Key>() + node_bytes::<Key, (u64, bool)>();
 
 /// Maximum number of a member's earlier connections that its share session remembers, in order to release their record
 /// locks when they close.
@@ -186,7 +192,7 @@ impl ShareSessions {
         let epoch = next_epoch(INITIAL_EPOCH);
         let mut session = Session {
             reservation: self.memory.empty_reservation(Class::ShareSessions),
-            id_bytes: 2 * (request.key.group.len() + request.key.member.len()),
+            id_bytes: SESSION_BYTES + 2 * (request.key.group.len() + request.key.member.len()),
             connection: request.connection,
             previous,
             epoch,

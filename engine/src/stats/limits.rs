@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{CoreStats, Counter, Gauge};
 
-/// Maximum length in bytes of the name that is kept with a sample. Clients choose group ids of up to 32 kB.
+/// Maximum length in bytes of the name that is kept with a sample. Clients choose group ids of up to 2 KiB.
 const MAX_NAME_BYTES: usize = 255;
 
 /// A limit on state that clients accumulate. It applies to each shard unless its description names another scope.

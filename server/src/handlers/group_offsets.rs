@@ -10,7 +10,6 @@ use std::rc::Rc;
 use engine::coordinator::Reply;
 use engine::coordinator::group::{GroupReply, GroupRequest};
 use engine::io::YieldBudget;
-use engine::limits::NAMED_OFFSETS_BYTES;
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
@@ -28,8 +27,10 @@ use engine::protocol::messages::offset_fetch::{
 use engine::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{authorize_and_send, rejection_code};
-use super::{response_permit, route};
+use super::response_budget::ResponseBudget;
+use super::route;
 use crate::broker::Broker;
+use crate::limits::SMALL_RESPONSE;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
@@ -41,6 +42,8 @@ const BATCHED_FETCH_VERSION: i16 = 8;
 const TOP_LEVEL_ERROR_VERSION: i16 = 2;
 /// First OffsetCommit and OffsetFetch version that identifies topics by id (KIP-848).
 const TOPIC_ID_VERSION: i16 = 10;
+/// The factor by which the memory for a group's offsets grows when it has turned out to be too small.
+const RESERVATION_GROWTH_FACTOR: usize = 4;
 
 /// Checks that the client may read the topic and that the partition exists.
 fn check_partition(
@@ -121,8 +124,9 @@ pub async fn commit(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
 /// If the request is malformed or the node is shutting down.
 pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request = context.decode::<OffsetFetchRequest<'_>>()?.into_static();
+    let mut budget = ResponseBudget::new(broker);
     if context.version >= BATCHED_FETCH_VERSION {
-        let groups = fetch_groups(broker, context, request.groups, request.require_stable).await?;
+        let groups = fetch_groups(broker, context, request.groups, request.require_stable, &mut budget).await?;
         return context.respond(&OffsetFetchResponse { groups, ..Default::default() });
     }
     let convert = |topic: OffsetFetchRequestTopic<'static>| OffsetFetchRequestTopics {
@@ -132,8 +136,7 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     };
     let topics: Option<Vec<_>> = request.topics.map(|topics| topics.into_iter().map(convert).collect());
     let group = OffsetFetchRequestGroup { group_id: request.group_id, topics: topics.clone(), ..Default::default() };
-    let mut remaining_bytes = NAMED_OFFSETS_BYTES;
-    let mut fetched = fetch_group(broker, context, group, request.require_stable, &mut remaining_bytes).await?;
+    let mut fetched = fetch_group(broker, context, group, request.require_stable, &mut budget).await?;
     if context.version < TOP_LEVEL_ERROR_VERSION && fetched.error_code != 0 {
         let error_code = fetched.error_code;
         fetched.topics = topics.into_iter().flatten().map(|topic| failed_topic(topic, error_code)).collect();
@@ -163,11 +166,9 @@ async fn fetch_groups(
     context: &RequestContext,
     requested: Vec<OffsetFetchRequestGroup<'static>>,
     stable: bool,
+    budget: &mut ResponseBudget<'_>,
 ) -> Result<Vec<OffsetFetchResponseGroup<'static>>, ConnectionError> {
-    let wants_all = requested.iter().any(|group| group.topics.is_none());
-    let _permit = if wants_all { Some(response_permit(broker).await) } else { None };
     let yield_budget = YieldBudget::new(broker.io());
-    let mut remaining_bytes = NAMED_OFFSETS_BYTES;
     let mut known: BTreeMap<_, usize> = BTreeMap::new();
     let mut fetched: Vec<OffsetFetchResponseGroup<'_>> = Vec::with_capacity(requested.len());
     for group in requested {
@@ -181,7 +182,7 @@ async fn fetch_groups(
         if group.topics.is_none() {
             known.insert(key, fetched.len());
         }
-        fetched.push(fetch_group(broker, context, group, stable, &mut remaining_bytes).await?);
+        fetched.push(fetch_group(broker, context, group, stable, budget).await?);
     }
     Ok(fetched)
 }
@@ -189,17 +190,16 @@ async fn fetch_groups(
 /// Fetches the committed offsets of one group. Unauthorized topics and unknown topic ids get an error if the request
 /// lists them, and are omitted if it asks for all topics.
 ///
-/// `remaining_bytes` limits the size of the results for explicitly named topics, and is reduced by the amount used.
+/// A group whose offsets exceed `budget` gets INVALID_REQUEST.
 async fn fetch_group(
     broker: &Broker,
     context: &RequestContext,
     mut group: OffsetFetchRequestGroup<'static>,
     stable: bool,
-    remaining_bytes: &mut usize,
+    budget: &mut ResponseBudget<'_>,
 ) -> Result<OffsetFetchResponseGroup<'static>, ConnectionError> {
     let group_id = group.group_id.clone();
     let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
-    let are_named = group.topics.is_some();
     let by_id = context.version >= TOPIC_ID_VERSION;
     let mut rejected = Vec::new();
     if let Some(topics) = &mut group.topics {
@@ -213,11 +213,11 @@ async fn fetch_group(
                 Ok(name) => usize::from(by_id) * name.len(),
                 Err(_) => topic.partition_indexes.len() * size_of::<OffsetFetchResponsePartitions<'_>>(),
             };
-            let Some(left) = remaining_bytes.checked_sub(bytes) else {
+            if bytes > budget.bytes_left() {
                 let error_code = ErrorCode::InvalidRequest.code();
                 return Ok(OffsetFetchResponseGroup { group_id, error_code, ..Default::default() });
-            };
-            *remaining_bytes = left;
+            }
+            budget.spend(bytes).await;
             match name.map(str::to_owned) {
                 Ok(name) => {
                     topic.name = name.into();
@@ -227,17 +227,24 @@ async fn fetch_group(
             }
         }
     }
-    let requested = GroupRequest::Fetch {
-        request: group,
-        stable,
-        max_bytes: if are_named { *remaining_bytes } else { usize::MAX },
+    // The size of the result is unknown. If it exceeds the memory that is reserved, reserve more and ask again.
+    let (reply, max_bytes) = loop {
+        let max_bytes = budget.reserved_bytes_left();
+        let requested = GroupRequest::Fetch { request: group.clone(), stable, max_bytes };
+        let reply = authorize_and_send(broker, context, Operation::Describe, &group_id, requested).await?;
+        if reply != Reply::Rejected(ErrorCode::InvalidRequest) {
+            break (reply, max_bytes);
+        }
+        if max_bytes == budget.bytes_left() {
+            // Otherwise each further group could make its coordinator build that much in vain.
+            budget.spend(max_bytes).await;
+            break (reply, max_bytes);
+        }
+        budget.reserve((RESERVATION_GROWTH_FACTOR * max_bytes + SMALL_RESPONSE).min(budget.bytes_left())).await;
     };
-    let reply = authorize_and_send(broker, context, Operation::Describe, &group_id, requested).await?;
     Ok(match reply {
         Reply::Group(GroupReply::Fetch(mut fetched, left)) => {
-            if are_named {
-                *remaining_bytes = left;
-            }
+            budget.spend(max_bytes - left).await;
             let mut topics = fetched.topics.into_vec();
             topics.retain(|topic| may_see(&topic.name) && !(by_id && topic.topic_id.is_zero()));
             if fetched.error_code == 0 {

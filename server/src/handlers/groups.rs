@@ -20,8 +20,9 @@ use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse
 use engine::protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
 use engine::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
 use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use engine::protocol::{ErrorCode, IntoStatic, Str};
+use engine::protocol::{ErrorCode, IntoStatic};
 
+use super::response_budget::ResponseBudget;
 use super::response_permit;
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
@@ -35,6 +36,9 @@ const NULLABLE_PROTOCOL_VERSION: i16 = 7;
 const BATCHED_LEAVE_VERSION: i16 = 3;
 /// First DescribeGroups version that returns GROUP_ID_NOT_FOUND for an unknown group.
 const GROUP_NOT_FOUND_VERSION: i16 = 6;
+/// The most memory that a further mention of a group adds to a description, in bytes. The members are shared, so only
+/// the group's id and protocol names count, each before and after encoding.
+const MAX_REPEATED_GROUP_BYTES: usize = 16 << 10;
 
 /// Authorizes `operation` on `group`, then sends `request` to the group's coordinator. A denial is returned as an error
 /// reply.
@@ -192,11 +196,15 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
         group_id: id.to_owned().into(),
         ..Default::default()
     };
-    let kept = delete_share_states(broker, context, &request.groups_names).await?;
+    // As in Kafka, a repeated id counts once.
+    let mut seen = BTreeSet::new();
+    let is_first = YieldBudget::new(broker.io()).map(&request.groups_names, |id| seen.insert(&**id)).await;
+    let ids = Vec::from_iter(request.groups_names.iter().zip(is_first).filter_map(|(id, is)| is.then_some(&**id)));
+    let kept = delete_share_states(broker, context, &ids).await?;
     let mut results = for_each_group(
         broker,
         (context, Operation::Delete),
-        request.groups_names.iter().map(|id| &**id).filter(|id| !kept.contains_key(*id)),
+        ids.iter().copied().filter(|id| !kept.contains_key(*id)),
         GroupRequest::Delete,
         |reply| match reply {
             GroupReply::Delete(results) => Some(results),
@@ -213,7 +221,8 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
 /// Asks the group coordinators to describe the groups in `ids`, using `for_each_group`. Returns one description per id.
 ///
 /// `finish` post-processes each description. A group that is listed several times is described and post-processed only
-/// once.
+/// once. The groups that exceed the [`ResponseBudget`] get COORDINATOR_LOAD_IN_PROGRESS, so that clients ask for them
+/// again.
 pub(super) async fn describe_each_group<'k, T: Clone>(
     broker: &Broker,
     context: &RequestContext,
@@ -223,7 +232,6 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
     failed: impl Fn(&str, i16) -> T,
     mut finish: impl FnMut(&mut T),
 ) -> Result<Vec<T>, ConnectionError> {
-    let _permit = response_permit(broker).await;
     let yield_budget = YieldBudget::new(broker.io());
     let mut positions = BTreeMap::new();
     let mut distinct = Vec::new();
@@ -234,15 +242,61 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
         })
     };
     let named = yield_budget.map(ids, position_of).await;
-    let distinct_ids = distinct.iter().copied();
+    let sizes = measure_groups(broker, context, &distinct).await?;
+    let mut budget = ResponseBudget::new(broker);
+    let mut bytes = 0;
+    // The positions follow the order of first mention, so the groups that fit are the first `fitting` of `distinct`.
+    let mut fitting = 0;
+    let admit = |position: &usize| {
+        let is_first = *position == fitting;
+        let size = if is_first { sizes[*position] } else { sizes[*position].min(MAX_REPEATED_GROUP_BYTES) };
+        let fits = *position <= fitting && (bytes == 0 || bytes + size <= budget.bytes_left());
+        if fits {
+            bytes += size;
+            fitting += usize::from(is_first);
+        }
+        fits
+    };
+    let fits = yield_budget.map(&named, admit).await;
+    budget.spend(bytes).await;
+    let distinct_ids = distinct[..fitting].iter().copied();
     let described =
-        for_each_group(broker, (context, Operation::Describe), distinct_ids, request, results, failed).await?;
+        for_each_group(broker, (context, Operation::Describe), distinct_ids, request, results, &failed).await?;
     let finished = |mut one| {
         finish(&mut one);
         one
     };
     let described = yield_budget.map(described, finished).await;
-    Ok(yield_budget.map(named, |position: usize| described[position].clone()).await)
+    let entry = |(position, fits): (usize, bool)| match fits {
+        true => described[position].clone(),
+        false => failed(distinct[position], ErrorCode::CoordinatorLoadInProgress.code()),
+    };
+    Ok(yield_budget.map(named.into_iter().zip(fits), entry).await)
+}
+
+/// Returns the memory that describing each of the groups `ids` can need, in bytes. The result is 0 for a group that the
+/// client may not describe, or whose coordinator does not respond.
+async fn measure_groups(
+    broker: &Broker,
+    context: &RequestContext,
+    ids: &[&str],
+) -> Result<Vec<usize>, ConnectionError> {
+    let yield_budget = YieldBudget::new(broker.io());
+    let mut sizes = vec![0; ids.len()];
+    let (found, _) = node::coordinators::by_partition(&broker.core, CoordinatorKind::Group, ids.iter().copied());
+    for (partition, parts) in found {
+        let (positions, names): (Vec<usize>, Vec<String>) = parts.into_iter().unzip();
+        let request = coordinator::Request::Group(GroupRequest::Measure(names));
+        let reply = node::coordinators::send_to_partition(&broker.core, partition, request).wait().await?;
+        let coordinator::Reply::Group(GroupReply::Measure(measured)) = reply else { continue };
+        for (position, bytes) in positions.into_iter().zip(measured).filter(|(_, bytes)| *bytes > 0) {
+            yield_budget.spend(1).await;
+            if allows(broker, context, Operation::Describe, Resource::Group(ids[position])) {
+                sizes[position] = bytes;
+            }
+        }
+    }
+    Ok(sizes)
 }
 
 /// Authorizes `operation` on each group and sends the allowed groups to their coordinators concurrently. Returns one
@@ -302,23 +356,34 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let names = |filter: &[engine::protocol::Str<'_>]| {
         Arc::new(filter.iter().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<String>>())
     };
-    let _permit = response_permit(broker).await;
+    let mut permit = response_permit(broker).await;
     let (states, types) = (names(&request.states_filter), names(&request.types_filter));
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Group);
     let send_to_coordinator = |id| {
         let pending = GroupRequest::List { states: states.clone(), types: types.clone() };
         node::coordinators::send_to_partition(&broker.core, id, coordinator::Request::Group(pending))
     };
-    let pending: Vec<_> = partitions.into_iter().map(send_to_coordinator).collect();
+    let sees_all = allows(broker, context, Operation::Describe, Resource::Cluster);
+    let yield_budget = YieldBudget::new(broker.io());
     let mut response = ListGroupsResponse::default();
-    for pending in pending {
-        match pending.wait().await? {
-            coordinator::Reply::Group(GroupReply::List(groups)) => response.groups.extend(groups),
-            other => response.error_code = rejection_code(&other),
+    let mut bytes = 0;
+    // Ask one coordinator at a time, so that each reply is charged before the next one exists.
+    for pending in partitions.into_iter().map(send_to_coordinator) {
+        let groups = match pending.wait().await? {
+            coordinator::Reply::Group(GroupReply::List(groups)) => groups,
+            other => {
+                response.error_code = rejection_code(&other);
+                continue;
+            }
+        };
+        for group in groups {
+            yield_budget.spend(1).await;
+            if sees_all || allows(broker, context, Operation::Describe, Resource::Group(&group.group_id)) {
+                bytes += 2 * (size_of_val(&group) + group.group_id.len() + group.protocol_type.len());
+                response.groups.push(group);
+            }
         }
-    }
-    if !allows(broker, context, Operation::Describe, Resource::Cluster) {
-        response.groups.retain(|group| allows(broker, context, Operation::Describe, Resource::Group(&group.group_id)));
+        permit.grow_or_overdraw(bytes.saturating_sub(permit.bytes())).await;
     }
     context.respond(&response)
 }
@@ -337,12 +402,12 @@ pub(super) fn rejection_code(reply: &coordinator::Reply) -> i16 {
 async fn delete_share_states(
     broker: &Broker,
     context: &RequestContext,
-    ids: &[Str<'_>],
+    ids: &[&str],
 ) -> Result<BTreeMap<String, ErrorCode>, ConnectionError> {
     let states = for_each_group(
         broker,
         (context, Operation::Delete),
-        ids.iter().map(|id| &**id),
+        ids.iter().copied(),
         |ids| GroupRequest::Share(ShareGroupRequest::BeginDelete(ids)),
         |reply| match reply {
             GroupReply::Share(ShareGroupReply::BeginDelete(states)) => Some(states),
@@ -365,7 +430,7 @@ async fn delete_share_states(
             }
         };
         if let Some(error) = failed {
-            kept.insert(id.to_string(), error);
+            kept.insert((*id).to_owned(), error);
         }
     }
     Ok(kept)

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use engine::coordinator::CoordinatorKind;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use engine::coordinator::group::{GroupReply, GroupRequest};
+use engine::coordinator::ids::check_group_id;
 use engine::io::Class;
 use engine::node;
 use engine::protocol::messages::share_group_describe::{
@@ -18,7 +19,6 @@ use engine::protocol::{ErrorCode, IntoStatic, Str};
 
 use super::groups::{client, describe_each_group};
 use crate::broker::Broker;
-use crate::limits;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
@@ -30,10 +30,7 @@ pub(super) fn admit(broker: &Broker, context: &RequestContext, group: &str) -> R
         return Err(ErrorCode::UnsupportedVersion);
     }
     authorize(broker, context, Operation::Read, Resource::Group(group))?;
-    if group.len() > limits::MAX_SHARE_GROUP_ID_BYTES {
-        return Err(ErrorCode::InvalidGroupId);
-    }
-    Ok(())
+    check_group_id(group)
 }
 
 /// Handles ShareGroupHeartbeat, with which a member joins, stays in or leaves a share group.

@@ -31,7 +31,7 @@ use engine::protocol::messages::describe_share_group_offsets::{
 };
 use engine::protocol::{ErrorCode, IntoStatic, Str, Uuid};
 
-use super::response_permit;
+use super::response_budget::ResponseBudget;
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
@@ -40,6 +40,8 @@ use crate::security::changes;
 
 /// The first version of DescribeShareGroupOffsets that reports the lag (KIP-1226).
 const LAG_VERSION: i16 = 1;
+/// Memory for describing the offset of one share partition, in bytes.
+const PARTITION_BYTES: usize = 250;
 
 /// Returns Kafka's default message for an error code.
 fn default_message(error: ErrorCode) -> &'static str {
@@ -65,7 +67,7 @@ fn default_message(error: ErrorCode) -> &'static str {
 /// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeShareGroupOffsetsRequest<'_> = context.decode()?;
-    let _permit = response_permit(broker).await;
+    let mut budget = ResponseBudget::new(broker);
     let yield_budget = YieldBudget::new(broker.io());
     // Repeated requests for all offsets of the same group share one lookup.
     let mut known: BTreeMap<&str, usize> = BTreeMap::new();
@@ -80,7 +82,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         if requested.topics.is_none() {
             known.insert(&*requested.group_id, groups.len());
         }
-        groups.push(describe_group(broker, context, requested).await?);
+        groups.push(describe_group(broker, context, requested, &mut budget).await?);
     }
     context.respond(&DescribeShareGroupOffsetsResponse { groups, ..Default::default() })
 }
@@ -89,6 +91,7 @@ async fn describe_group(
     broker: &Broker,
     context: &RequestContext,
     requested: &DescribeShareGroupOffsetsRequestGroup<'_>,
+    budget: &mut ResponseBudget<'_>,
 ) -> Result<DescribeShareGroupOffsetsResponseGroup<'static>, ConnectionError> {
     let group = &*requested.group_id;
     let reject = |error: ErrorCode, error_message: Option<Str<'static>>| DescribeShareGroupOffsetsResponseGroup {
@@ -138,6 +141,14 @@ async fn describe_group(
             }
         }
     }
+    let bytes = wanted.iter().map(|(_, name, partitions)| 2 * name.len() + partitions.len() * PARTITION_BYTES).sum();
+    if bytes > budget.bytes_left() {
+        return Ok(reject(
+            ErrorCode::InvalidRequest,
+            Some("The response is too large; request fewer partitions.".into()),
+        ));
+    }
+    budget.spend(bytes).await;
     topics.extend(read_offsets(broker, group, wanted, context.version >= LAG_VERSION).await?);
     topics.extend(hidden);
     let (group_id, topics) = (group.to_owned().into(), topics.into());

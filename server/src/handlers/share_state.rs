@@ -4,12 +4,14 @@
 //! Kafka uses these APIs between brokers. Corelog's partition leaders reach the share coordinators internally, so only
 //! tools call them. They require the ClusterAction permission.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::coordinator::share_state::{
     ShareAction, SharePartitionKey, ShareReply, ShareStateError, completed_from_field,
 };
+use engine::io::YieldBudget;
 use engine::node;
 use engine::protocol::messages::{
     delete_share_group_state as delete_api, initialize_share_group_state as initialize_api,
@@ -29,7 +31,8 @@ type RequestedPartitions<T> = Vec<(Uuid, Vec<(i32, T)>)>;
 /// The share coordinator's reply or error for each partition of a request, grouped by topic id.
 type PartitionReplies = Vec<(Uuid, Vec<(i32, Result<ShareReply, (ErrorCode, String)>)>)>;
 
-/// Authorizes the client, then sends `action` to the share coordinator of each requested partition.
+/// Authorizes the client, then sends `action` to the share coordinator of each requested partition. Of several
+/// elements for one partition, all but the last get INVALID_REQUEST, because each can read or write a whole state.
 async fn authorize_and_send<T>(
     broker: &Broker,
     context: &RequestContext,
@@ -55,13 +58,22 @@ async fn authorize_and_send<T>(
                 topic_id: *topic_id,
                 partition: *partition,
             };
-            let keys: Vec<SharePartitionKey> = flat.iter().map(key).collect();
-            node::share_groups::call_share_coordinators(&broker.core, &keys, |position| action(flat[position].2), false)
-                .await?
+            let mut last = BTreeMap::new();
+            let note = |(at, (topic, partition, _)): (usize, &(Uuid, i32, &T))| last.insert((*topic, *partition), at);
+            YieldBudget::new(broker.io()).map(flat.iter().enumerate(), note).await;
+            let positions = Vec::from_iter(last.into_values());
+            let keys = Vec::from_iter(positions.iter().map(|position| key(&flat[*position])));
+            let action = |index: usize| action(flat[positions[index]].2);
+            let replies = node::share_groups::call_share_coordinators(&broker.core, &keys, action, false).await?;
+            let mut responses = vec![Err(ErrorCode::InvalidRequest); flat.len()];
+            positions.iter().zip(replies).for_each(|(position, reply)| responses[*position] = reply);
+            responses
         }
     };
     let reason = |error: ErrorCode| match error {
         ErrorCode::ClusterAuthorizationFailed => denial_message(error).to_owned(),
+        ErrorCode::InvalidRequest => "The request repeats this partition.".to_owned(),
+        ErrorCode::InvalidGroupId => "The group id is too long.".to_owned(),
         _ => "The share coordinator is not available.".to_owned(),
     };
     let mut responses = responses.into_iter().map(|reply| reply.map_err(|error| (error, reason(error))));

@@ -42,6 +42,7 @@ use engine::protocol::messages::write_txn_markers::{
 use engine::protocol::{ErrorCode, IntoStatic, Shared, Str};
 use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request, owner};
 
+use super::response_budget::ResponseBudget;
 use super::route::{self, FanOut, results};
 use super::verification::{self, TransactionalAppend};
 use super::{producer_ids, response_permit};
@@ -558,7 +559,7 @@ fn producer_state(active: ActiveProducer) -> ProducerState {
 /// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeTransactionsRequest<'_> = context.decode()?;
-    let _permit = response_permit(broker).await;
+    let mut budget = ResponseBudget::new(broker);
     let yield_budget = YieldBudget::new(broker.io());
     let mut described = BTreeMap::new();
     for id in &request.transactional_ids {
@@ -574,6 +575,8 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         };
         let mut topics = state.topics.into_vec();
         topics.retain(|topic| allows(broker, context, Operation::Describe, Resource::Topic(&topic.topic)));
+        let sizes = topics.iter().map(|it| size_of_val(it) + it.topic.len() + size_of_val(&it.partitions[..]));
+        budget.spend(2 * sizes.sum::<usize>()).await;
         state.topics = topics.into();
         described.insert(&**id, state);
     }
@@ -640,13 +643,18 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     };
     // Take the permit first, because the compiled pattern may use megabytes.
     let mut permit = response_permit(broker).await;
-    let pattern = match pattern(request.transactional_id_pattern.as_deref()) {
+    let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
+    let compiled = pattern(request.transactional_id_pattern.as_deref());
+    // After an expensive compilation this pauses with the permit, which leaves most of the core to other requests.
+    yield_budget.next().await;
+    let mut pattern = match compiled {
         Ok(pattern) => pattern,
         Err(error) => return reject(error),
     };
+    let pattern_bytes = pattern.as_ref().map_or(0, Pattern::memory_bytes);
+    permit.grow_or_overdraw(pattern_bytes.saturating_sub(permit.bytes())).await;
     let (states, producer_ids) = (Arc::new(states), Arc::new(request.producer_id_filters.iter().copied().collect()));
     let (mut transaction_states, mut bytes, mut matched) = (Vec::new(), 0, 0);
-    let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction);
     let mut pages: Vec<_> = partitions.into_iter().rev().map(|partition| (partition, None)).collect();
     while let Some((partition, after)) = pages.pop() {
@@ -672,7 +680,8 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         yield_budget.restart_timer();
         for (id, producer, state) in listed {
             let may_see = allows(broker, context, Operation::Describe, Resource::TransactionalId(&id));
-            if may_see && pattern.as_ref().is_none_or(|pattern| pattern.is_match(&id)) {
+            let is_listed = pattern.as_mut().filter(|_| may_see).map_or(Ok(may_see), |pattern| pattern.is_match(&id));
+            if is_listed == Ok(true) {
                 bytes += LISTED_TRANSACTION_BYTES + 2 * id.len();
                 transaction_states.push(list_transactions::TransactionState {
                     transactional_id: id.into(),
@@ -680,7 +689,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
                     transaction_state: Str::Borrowed(state.name()),
                 });
             }
-            if !yield_budget.next().await && pattern.is_some() {
+            if !yield_budget.next().await && pattern.is_some() || is_listed.is_err() {
                 return reject(ErrorCode::InvalidRegularExpression);
             }
         }
@@ -692,7 +701,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             );
             return reject(ErrorCode::PolicyViolation);
         }
-        permit.grow_or_overdraw(bytes.saturating_sub(permit.bytes())).await;
+        permit.grow_or_overdraw((pattern_bytes + bytes).saturating_sub(permit.bytes())).await;
     }
     context.respond(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }

@@ -179,7 +179,7 @@ fn the_lag_of_a_consumer_group_follows_its_subscription() {
 fn a_long_group_id_with_many_absent_topics_writes_little() {
     let broker = broker(4, 1);
     let appended = || broker.metric(|core| core.journal.appended_bytes.get());
-    for group in ["g".repeat(32_000), "g".repeat(256)] {
+    for group in ["g".repeat(2_048), "g".repeat(256)] {
         let before = appended();
         broker.run_client(|io, address| async move {
             let topics = (0..1_000).map(|number| format!("absent-{number}").into()).collect();

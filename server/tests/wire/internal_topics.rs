@@ -168,8 +168,8 @@ fn existing_producer_continues_after_a_load_beyond_the_memory_limit() {
     let broker = started(256 << 20, &[("transaction.state.log.num.partitions", "1")], 1);
     let (producer_id, producer_epoch) = broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "flink").await;
-        for _ in 0..300 {
-            let transactional_id = Some(random_id(&io, 30_000).into());
+        for _ in 0..4_000 {
+            let transactional_id = Some(random_id(&io, 2_048).into());
             let request =
                 InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
             assert_eq!(client.request(&request, 4).await.error_code, 0);

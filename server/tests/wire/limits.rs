@@ -119,7 +119,7 @@ pub(crate) fn observe<F: Future<Output = ()> + 'static>(
 
 /// Calls `add` with 0, 1, 2 and so on until it fails, and asserts that it fails with `expected`.
 pub(crate) async fn fill(expected: E, mut add: impl AsyncFnMut(i32) -> i16) {
-    for number in 0..2_000 {
+    for number in 0..5_000 {
         match add(number).await {
             0 => {}
             code => return assert_eq!(E::from_code(code), Some(expected), "at {number}"),
@@ -161,7 +161,7 @@ fn groups_members_and_offsets() {
         assert_eq!([commit(&mut client, "old", 0).await, join(&mut client, "static", "a", 1).await], [0, 0]);
         observer.assert_quiet(Limit::GroupBytes).await;
         let full = E::CoordinatorLoadInProgress;
-        for bytes in [30_000, 1_000, 16] {
+        for bytes in [2_048, 16] {
             fill(full, async |_| commit(&mut client, &random_id(&observer.io, bytes), 0).await).await;
         }
         assert_eq!(join(&mut client, "static", "b", 5_000).await, full.code());
@@ -290,7 +290,7 @@ fn transactional_ids() {
         client.create_topic("t", PARTITIONS).await;
         let mut old = Producer::init(&mut client, "old").await.expect("there is memory");
         observer.assert_quiet(Limit::TransactionalIdBytes).await;
-        for bytes in [30_000, 1_000] {
+        for bytes in [2_048, 1_000] {
             let init = async |_| Producer::init(&mut client, &random_id(&observer.io, bytes)).await.err().unwrap_or(0);
             fill(E::CoordinatorLoadInProgress, init).await;
         }

@@ -11,6 +11,7 @@ mod cluster;
 #[path = "../simulation/connection.rs"]
 #[allow(dead_code, reason = "shared with the simulation, which uses more of it")]
 mod connection;
+mod coordinator_limits;
 mod group_lag;
 mod groups;
 mod harness;

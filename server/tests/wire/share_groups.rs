@@ -753,7 +753,7 @@ fn offset_requests_for_unknown_groups_and_topics_are_rejected() {
         let rejected = client.request(&delete("", &["t"]), 0).await;
         let reason = rejected.error_message.as_deref();
         assert_eq!((rejected.error_code, reason), (E::InvalidGroupId.code(), Some("The group id is invalid.")));
-        let (group_id, subscribed_topic_names) = ("g".repeat(513).into(), Some(vec!["t".into()]));
+        let (group_id, subscribed_topic_names) = ("g".repeat(2_049).into(), Some(vec!["t".into()]));
         let long = ShareGroupHeartbeatRequest {
             group_id,
             member_id: "m".into(),

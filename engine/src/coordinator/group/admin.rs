@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Group, GroupContext, GroupCoordinator, classic};
-use crate::coordinator::{Context, Step};
+use super::{Group, GroupContext, GroupCoordinator, GroupReply, GroupRequest, classic};
+use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
 use crate::protocol::messages::delete_groups::DeletableGroupResult;
@@ -65,27 +65,44 @@ impl GroupCoordinator {
         listed.filter(|group| is_wanted(states, &group.group_state) && is_wanted(types, &group.group_type)).collect()
     }
 
+    /// Deletes the groups in `ids` that follow those for which `results` has an entry. If the step fills up, the
+    /// request continues in a further step.
     pub(super) fn delete(
         &mut self,
         context: &mut Context<'_>,
         step: &mut Step,
-        id: &str,
-    ) -> DeletableGroupResult<'static> {
-        let error = match self.groups.get(id) {
-            None => ErrorCode::GroupIdNotFound,
-            Some(group) if !group.is_empty() => ErrorCode::NonEmptyGroup,
-            Some(_) => {
-                self.offsets.remove_group(id, step);
-                self.delete_if_empty(context, step, id);
-                ErrorCode::None
-            }
-        };
-        DeletableGroupResult { group_id: id.to_owned().into(), error_code: error.code(), ..Default::default() }
+        ticket: Ticket,
+        ids: Vec<String>,
+        mut results: Vec<DeletableGroupResult<'static>>,
+    ) {
+        while let Some(id) = ids.get(results.len()) {
+            let error = match self.groups.get(id) {
+                None => ErrorCode::GroupIdNotFound,
+                Some(group) if !group.is_empty() => ErrorCode::NonEmptyGroup,
+                Some(_) => {
+                    self.offsets.remove_group(id, step);
+                    self.delete_if_empty(context, step, id);
+                    if self.groups.contains_key(id) {
+                        step.continuation = Some(GroupRequest::ContinueDelete { ids, results });
+                        return;
+                    }
+                    ErrorCode::None
+                }
+            };
+            let group_id = id.clone().into();
+            results.push(DeletableGroupResult { group_id, error_code: error.code(), ..Default::default() });
+        }
+        step.reply(ticket, GroupReply::Delete(results));
     }
 
+    /// Deletes a group that has no members, with its baselines. The group stays if the step fills up first.
     pub(super) fn delete_if_empty(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
+        if !self.groups.get(id).is_some_and(Group::is_empty) {
+            return;
+        }
+        self.baselines.remove_if(id, step, |_| true);
         match self.groups.get_mut(id) {
-            Some(group) if !group.is_empty() => return,
+            _ if step.is_full() => return,
             None => return,
             Some(Group::Classic(group)) => step.records.push(group.tombstone()),
             Some(Group::Consumer(group)) => {
@@ -95,7 +112,6 @@ impl GroupCoordinator {
                 group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
             }
         }
-        self.baselines.remove_if(id, step, |_| true);
         self.remove_group(id);
     }
 }

@@ -8,6 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::coordinator::Topics;
 use crate::protocol::Uuid;
 
+/// The number of visits to a topic's subscriber after which the uniform assignor starts no further round of balancing.
+/// A valid but uneven assignment is better than a stalled core.
+const MAX_BALANCING_VISITS: usize = 16_000_000;
+/// The fixed cost of balancing one topic, in visits.
+const BALANCING_VISITS_PER_TOPIC: usize = 8;
+
 /// Assigned partitions by topic id. No set is empty.
 pub type Assignment = BTreeMap<Uuid, BTreeSet<i32>>;
 
@@ -176,8 +182,12 @@ fn uniform(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> 
     for topic in &order {
         assign_free(&mut draft, *topic, &topics[*topic], &free[*topic]);
     }
-    let mut balance_all = || order.iter().filter(|topic| balance(&mut draft, **topic, &topics[**topic])).count() > 0;
-    while balance_all() {}
+    let visits_per_round: usize = topics.iter().map(|topic| topic.members.len() + BALANCING_VISITS_PER_TOPIC).sum();
+    for _ in 0..MAX_BALANCING_VISITS.div_ceil(visits_per_round.max(1)) {
+        if order.iter().filter(|topic| balance(&mut draft, **topic, &topics[**topic])).count() == 0 {
+            break;
+        }
+    }
     draft.owners_by_topic
 }
 
@@ -199,19 +209,34 @@ fn assign_free(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign,
 /// Each move goes from the topic's owner with the most partitions overall to its subscriber with the fewest, until no
 /// move improves the balance. The loop terminates because each move reduces the sum of the squared counts.
 fn balance(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign) -> bool {
-    let mut moved = false;
-    loop {
-        let load = |member: &usize| (draft.load[*member], *member);
-        let min_load = topic.members.iter().map(load).min();
-        let max_load = draft.owners_by_topic[index].keys().map(load).max();
-        let (Some((min_load, to)), Some((max_load, from))) = (min_load, max_load) else { return moved };
-        if max_load < min_load + 2 {
-            return moved;
+    let load = |member: &usize| (draft.load[*member], *member);
+    let owners = || draft.owners_by_topic[index].keys().map(load);
+    if uneven_pair(topic.members.iter().map(load).min(), owners().max()).is_none() {
+        return false;
+    }
+    let mut owners = BTreeSet::from_iter(owners());
+    let mut subscribers = BTreeSet::from_iter(topic.members.iter().map(load));
+    while let Some((from, to)) = uneven_pair(subscribers.first().copied(), owners.last().copied()) {
+        for member in [from, to] {
+            subscribers.remove(&(draft.load[member], member));
+            owners.remove(&(draft.load[member], member));
         }
         let partition = draft.unassign(from, index);
         draft.assign(to, index, partition);
-        moved = true;
+        for member in [from, to] {
+            subscribers.insert((draft.load[member], member));
+            owners.extend(draft.owners_by_topic[index].contains_key(&member).then_some((draft.load[member], member)));
+        }
     }
+    true
+}
+
+/// Given the least loaded subscriber and the most loaded owner as (load, member), returns the owner and the subscriber
+/// if moving a partition between them improves the balance.
+fn uneven_pair(subscriber: Option<(usize, usize)>, owner: Option<(usize, usize)>) -> Option<(usize, usize)> {
+    let (min_load, to) = subscriber?;
+    let (max_load, from) = owner?;
+    (max_load >= min_load + 2).then_some((from, to))
 }
 
 #[cfg(test)]

@@ -10,20 +10,22 @@
 //! Invariant: the offset of a baseline is set once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use super::classic::ClassicGroupState;
 use super::records::{STRINGS_FIT, value};
 use super::share::requests::ShareGroupRequest;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Record, Step, TopicInfo};
+use crate::memory::heap::{block_bytes, entry_bytes, node_bytes};
 use crate::protocol::data::{GroupBaselineKey, GroupBaselineValue};
 use crate::protocol::value::{decode_key, decode_value, encode_key};
 use crate::protocol::{DecodeError, Uuid};
 
 /// Stands for the offset of a baseline that no leader has reported yet.
 const UNKNOWN_OFFSET: i64 = -1;
-/// Estimated memory of a topic's baselines in bytes, without the names and offsets.
-const TOPIC_BYTES: usize = 200;
+/// The size of the record of a topic's baselines in bytes, without the names and offsets.
+const RECORD_BYTES: usize = 100;
 /// The most topics that do not exist in which a group has baselines. Clients choose those names.
 const MAX_ABSENT_TOPICS: usize = 64;
 /// The record of each topic repeats the group id. An id up to this length may be repeated for any number of topics.
@@ -90,9 +92,19 @@ impl TopicBaselines {
         offset.map_or(Baseline::Time(self.time_ms), |offset| Baseline::Offset(*offset))
     }
 
+    /// Returns an upper limit of the size in the log, once all offsets are known.
+    fn record_bytes(&self, group: &str, topic: &str) -> usize {
+        RECORD_BYTES + group.len() + topic.len() + self.offsets_bytes()
+    }
+
+    fn offsets_bytes(&self) -> usize {
+        size_of::<i64>() * self.offsets.capacity().max(self.partitions as usize)
+    }
+
     /// Returns an upper limit of the size in memory and in the log, once all offsets are known.
     fn bytes(&self, group: &str, topic: &str) -> usize {
-        TOPIC_BYTES + group.len() + topic.len() + size_of::<i64>() * self.partitions as usize
+        let blocks = block_bytes(topic.len()) + block_bytes(self.offsets_bytes());
+        (entry_bytes::<String, TopicBaselines>() + blocks).max(self.record_bytes(group, topic))
     }
 
     fn record(&self, group: &str, topic: &str) -> Record {
@@ -111,15 +123,27 @@ fn tombstone(group: &str, topic: &str) -> Record {
     Record { key: encode_key(&key).expect(STRINGS_FIT), value: None }
 }
 
+/// Returns the memory of a group in [`Baselines`] without its topics, in bytes.
+fn group_bytes(group: &str) -> usize {
+    let entry = entry_bytes::<String, BTreeMap<String, TopicBaselines>>();
+    entry + node_bytes::<String, TopicBaselines>() + block_bytes(group.len())
+}
+
 /// The baselines of all groups of a coordinator, by group id and topic name.
 #[derive(Debug, Default)]
 pub(super) struct Baselines {
     groups: BTreeMap<String, BTreeMap<String, TopicBaselines>>,
     bytes: usize,
+    record_bytes: usize,
 }
 
 impl Baselines {
-    /// Returns the estimated size in memory and in the log, in bytes.
+    /// Returns the estimated size in the log, in bytes.
+    pub(super) fn record_bytes(&self) -> usize {
+        self.record_bytes
+    }
+
+    /// Returns an upper limit on the memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -133,22 +157,34 @@ impl Baselines {
         self.groups.get(group).into_iter().flat_map(BTreeMap::keys).map(String::as_str)
     }
 
-    /// Returns the records that hold the baselines of `group`.
-    pub(super) fn records(&self, group: &str) -> impl Iterator<Item = Record> {
-        self.groups.get(group).into_iter().flatten().map(move |(topic, baselines)| baselines.record(group, topic))
+    /// Returns the first id within `from` of a group that has baselines.
+    pub(super) fn first_group(&self, from: Bound<&str>) -> Option<&str> {
+        self.groups.range::<str, _>((from, Bound::Unbounded)).next().map(|(group, _)| group.as_str())
+    }
+
+    /// Returns the first topic within `from` in which `group` has baselines, and their record.
+    pub(super) fn first_record(&self, group: &str, from: Bound<&str>) -> Option<(&str, Record)> {
+        let (topic, baselines) = self.groups.get(group)?.range::<str, _>((from, Bound::Unbounded)).next()?;
+        Some((topic.as_str(), baselines.record(group, topic)))
     }
 
     /// Sets or removes the baselines of a group in a topic, in memory only.
     fn apply(&mut self, group: &str, topic: &str, baselines: Option<TopicBaselines>) {
         self.bytes += baselines.as_ref().map_or(0, |it| it.bytes(group, topic));
+        self.record_bytes += baselines.as_ref().map_or(0, |it| it.record_bytes(group, topic));
         let topics = self.groups.entry(group.to_owned()).or_default();
+        if topics.is_empty() {
+            self.bytes += group_bytes(group);
+        }
         let before = match baselines {
             Some(baselines) => topics.insert(topic.to_owned(), baselines),
             None => topics.remove(topic),
         };
         if topics.is_empty() {
             self.groups.remove(group);
+            self.bytes -= group_bytes(group);
         }
+        self.record_bytes -= before.as_ref().map_or(0, |it| it.record_bytes(group, topic));
         self.bytes -= before.map_or(0, |it| it.bytes(group, topic));
     }
 
@@ -157,10 +193,13 @@ impl Baselines {
         self.apply(group, topic, Some(baselines));
     }
 
-    /// Deletes the baselines of `group` in each topic for which `is_obsolete` returns true.
+    /// Deletes the baselines of `group` in each topic for which `is_obsolete` returns true, until `step` is full.
     pub(super) fn remove_if(&mut self, group: &str, step: &mut Step, is_obsolete: impl Fn(&str) -> bool) {
         let obsolete = Vec::from_iter(self.topics(group).filter(|topic| is_obsolete(topic)).map(str::to_owned));
         for topic in obsolete {
+            if step.is_full() {
+                return;
+            }
             step.records.push(tombstone(group, &topic));
             self.apply(group, &topic, None);
         }
@@ -172,7 +211,8 @@ impl Baselines {
         let is_same = |it: &&TopicBaselines| it.topic_id == found.topic_id && it.time_ms == found.time_ms;
         let Some(mut baselines) = self.get(&found.group, topic).filter(is_same).cloned() else { return };
         // If the offsets do not fit into a record, each measurement derives them from the time.
-        if baselines.bytes(&found.group, topic) <= context.max_record_bytes {
+        if baselines.record_bytes(&found.group, topic) <= context.max_record_bytes {
+            baselines.offsets.reserve_exact((baselines.partitions as usize).saturating_sub(baselines.offsets.len()));
             baselines.offsets.resize(baselines.partitions as usize, UNKNOWN_OFFSET);
         }
         for (partition, offset) in &found.offsets {
@@ -205,7 +245,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.subscribed().collect(),
             Group::Consumer(group) => group.subscribed().collect(),
-            Group::Share(group) => group.subscribed(),
+            Group::Share(group) => group.subscribed().collect(),
         }
     }
 
@@ -256,8 +296,8 @@ impl GroupCoordinator {
         topics.into_iter().map(str::to_owned).collect()
     }
 
-    /// Gives group `id` baselines in its new topics, as far as the memory allows, and deletes those of the topics that
-    /// its members have left without an offset. A stopped group keeps its baselines.
+    /// Gives group `id` baselines in its new topics, as far as the memory and the step limit allow, and deletes
+    /// those of the topics that its members have left without an offset. A stopped group keeps its baselines.
     pub(super) fn update_baselines(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
         let used = self.used_topics(id);
         if step.producer.is_none() && self.groups.get(id).is_none_or(Group::has_settled_members) {
@@ -267,21 +307,26 @@ impl GroupCoordinator {
         let mut topic_count = self.baselines.topics(id).count();
         let max_topics = MAX_LONG_ID_TOTAL_BYTES.checked_div(id.len().saturating_sub(MAX_SHORT_ID_BYTES));
         let mut absent_count = self.baselines.topics(id).filter(|name| context.topics.get(name).is_none()).count();
+        // This also limits the step that stores the offsets.
+        let mut step_bytes_left = context.max_step_bytes();
         for name in &used {
             if max_topics.is_some_and(|max| topic_count >= max) || self.baselines.get(id, name).is_some() {
                 continue;
             }
             let topic = context.topics.get(name);
             let absent = TopicBaselines::of_absent_topic(time_ms);
-            let fits_in_record = absent.bytes(id, name) <= context.max_record_bytes;
+            let fits_in_record = absent.record_bytes(id, name) <= context.max_record_bytes;
             let baselines = match topic {
                 Some(topic) => TopicBaselines { topic_id: topic.id, partitions: topic.partitions, ..absent },
                 None if absent_count < MAX_ABSENT_TOPICS && name.len() <= MAX_TOPIC_NAME_BYTES => absent,
                 None => continue,
             };
-            let memory_left = context.memory_left.checked_sub(baselines.bytes(id, name));
+            let Some(bytes_left) = step_bytes_left.checked_sub(baselines.record_bytes(id, name)) else { continue };
+            let first_bytes = if topic_count == 0 { group_bytes(id) } else { 0 };
+            let memory_left = context.memory_left.checked_sub(first_bytes + baselines.bytes(id, name));
             let Some(memory_left) = memory_left.filter(|_| fits_in_record) else { continue };
             context.memory_left = memory_left;
+            step_bytes_left = bytes_left;
             topic_count += 1;
             absent_count += usize::from(topic.is_none());
             self.baselines.write(id, name, baselines, step);
@@ -289,50 +334,58 @@ impl GroupCoordinator {
         }
     }
 
-    /// Updates the baselines of all groups after the coordinator has loaded.
+    /// Updates the baselines of all groups after the coordinator has loaded, until `step` is full.
     pub(super) fn update_all_baselines(&mut self, context: &mut Context<'_>, step: &mut Step) {
         let ids = BTreeSet::from_iter(self.groups.keys().chain(self.baselines.groups.keys()).cloned());
         for id in ids {
+            if step.is_full() {
+                return;
+            }
             self.update_baselines(context, step, &id);
         }
     }
 
     /// Deletes the baselines in deleted topics. A share group, and a group whose members still subscribe, remember the
-    /// name: every record of a new topic with that name is younger than their subscription.
+    /// name: every record of a new topic with that name is younger than their subscription. Stops when `step` is full.
     pub(super) fn forget_deleted_topics(&mut self, context: &Context<'_>, step: &mut Step) {
-        let mut deleted = Vec::new();
-        for (id, topics) in &self.baselines.groups {
-            let is_deleted = |it: &TopicBaselines| !it.topic_id.is_zero() && context.topics.name(it.topic_id).is_none();
-            deleted.extend(topics.iter().filter(|(_, it)| is_deleted(it)).map(|(name, _)| (id.clone(), name.clone())));
-        }
-        for (id, topic) in deleted {
-            let waits = |group: &Group| matches!(group, Group::Share(_)) || group.is_subscribed_to(&topic);
-            if self.groups.get(&id).is_some_and(waits) {
-                self.baselines.write(&id, &topic, TopicBaselines::of_absent_topic(context.wall_clock_ms), step);
-            } else {
-                self.baselines.remove_if(&id, step, |name| name == topic);
+        let is_deleted = |it: &TopicBaselines| !it.topic_id.is_zero() && context.topics.name(it.topic_id).is_none();
+        let mut from = Bound::<String>::Unbounded;
+        while let Some(id) = self.baselines.first_group(from.as_ref().map(String::as_str)).map(str::to_owned) {
+            let deleted = self.baselines.groups[&id].iter().filter(|(_, it)| is_deleted(it));
+            for topic in Vec::from_iter(deleted.map(|(name, _)| name.clone())) {
+                if step.is_full() {
+                    return;
+                }
+                let waits = |group: &Group| matches!(group, Group::Share(_)) || group.is_subscribed_to(&topic);
+                if self.groups.get(&id).is_some_and(waits) {
+                    self.baselines.write(&id, &topic, TopicBaselines::of_absent_topic(context.wall_clock_ms), step);
+                } else {
+                    step.records.push(tombstone(&id, &topic));
+                    self.baselines.apply(&id, &topic, None);
+                }
             }
+            from = Bound::Excluded(id);
         }
     }
 
     /// Deletes the baselines of group `id` in `topics` after their offsets were deleted, unless it still uses a topic.
     pub(super) fn remove_baselines(&mut self, step: &mut Step, id: &str, topics: &BTreeSet<&str>) {
         let used = self.used_topics(id);
-        let exists = self.groups.contains_key(id);
-        self.baselines.remove_if(id, step, |topic| !exists || topics.contains(topic) && !used.contains(topic));
+        self.baselines.remove_if(id, step, |topic| topics.contains(topic) && !used.contains(topic));
     }
 
-    /// Deletes the baselines in topics that a group does not use, when an offset of the same age would expire.
-    pub(super) fn expire_baselines(&mut self, context: &Context<'_>, step: &mut Step) {
-        for id in Vec::from_iter(self.baselines.groups.keys().cloned()) {
-            let used = self.used_topics(&id);
-            let is_old = |start_ms: i64| context.wall_clock_ms.saturating_sub(start_ms) >= self.config.retention_ms;
-            let has_expired =
-                |time_ms| self.groups.get(&id).is_none_or(|it| it.retention_start(time_ms).is_some_and(is_old));
-            let topics = self.baselines.groups[&id].iter();
-            let expired = topics.filter(|(name, it)| !used.contains(*name) && has_expired(it.time_ms));
-            let expired = BTreeSet::from_iter(expired.map(|(name, _)| name.clone()));
-            self.baselines.remove_if(&id, step, |topic| expired.contains(topic));
-        }
+    /// Deletes the baselines in topics that group `id` does not use, when an offset of the same age would expire.
+    /// Returns the number of topics that it has looked at.
+    pub(super) fn expire_baselines(&mut self, context: &Context<'_>, step: &mut Step, id: &str) -> usize {
+        let Some(topics) = self.baselines.groups.get(id) else { return 0 };
+        let used = self.used_topics(id);
+        let visits = topics.len() + used.len();
+        let is_old = |start_ms: i64| context.wall_clock_ms.saturating_sub(start_ms) >= self.config.retention_ms;
+        let has_expired =
+            |time_ms| self.groups.get(id).is_none_or(|it| it.retention_start(time_ms).is_some_and(is_old));
+        let expired = topics.iter().filter(|(name, it)| !used.contains(*name) && has_expired(it.time_ms));
+        let expired = BTreeSet::from_iter(expired.map(|(name, _)| name.clone()));
+        self.baselines.remove_if(id, step, |topic| expired.contains(topic));
+        visits
     }
 }

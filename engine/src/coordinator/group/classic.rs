@@ -20,14 +20,17 @@
 //! Assignments and member metadata are opaque bytes, except that a consumer's subscribed topics are parsed.
 
 mod join;
+mod memory;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::subscriptions::TopicNames;
 use super::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Record, Ticket};
-use crate::limits::MEMBER_OVERHEAD_BYTES;
+use crate::limits::MAX_GROUP_TOPICS;
 use crate::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
 use crate::protocol::data::{ConsumerProtocolSubscription, GroupMetadataKey};
 use crate::protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
@@ -51,6 +54,11 @@ pub(super) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 const SKIP_ASSIGNMENT_VERSION: i16 = 9;
 /// How long a new member's JoinGroup may stay pending before the member is removed. New members send no heartbeats yet.
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+/// The most names that the coordinator parses in the subscriptions of all members. A group record of the default
+/// maximum size cannot hold more.
+const MAX_PARSED_NAMES: usize = 1 << 19;
+/// The most array elements that the coordinator parses in one member's subscription or assignment.
+pub(super) const MAX_EMBEDDED_ELEMENTS: usize = 1 << 18;
 
 /// The rebalance state of a classic group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,7 +190,7 @@ pub(crate) struct ClassicGroup {
     sync_deadline: Option<u64>,
     new_member_added: bool,
     /// The topics that the members subscribe to, or `None` if unknown.
-    subscribed: Option<BTreeSet<String>>,
+    subscribed: Option<Arc<TopicNames>>,
     /// The encoded group metadata that was last written to `__consumer_offsets`, or `None` if the group was never
     /// persisted. It describes the last completed generation.
     recorded: Option<Bytes>,
@@ -250,17 +258,6 @@ impl ClassicGroup {
         group.instances = instances.collect();
         group.subscribed = group.compute_subscribed();
         Ok(group)
-    }
-
-    /// Returns the group's estimated memory use in bytes, excluding the group id.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let members = self.members.iter().map(|(id, member)| {
-            let protocols = member.protocols.iter().map(|(name, metadata)| name.len() + metadata.len());
-            let named = id.len() + member.client.id.len() + member.client.host.len();
-            MEMBER_OVERHEAD_BYTES + 2 * (named + member.assignment.len() + protocols.sum::<usize>())
-        });
-        let pending = self.pending_joins.keys().map(|id| MEMBER_OVERHEAD_BYTES + id.len());
-        members.chain(pending).sum::<usize>() + self.recorded.as_ref().map_or(0, Bytes::len)
     }
 
     /// Creates a stable group from the members of a consumer group that is being downgraded.
@@ -759,22 +756,19 @@ impl ClassicGroup {
 
     /// Returns the topics to which the members of the current generation are known to subscribe.
     pub(crate) fn subscribed(&self) -> impl Iterator<Item = &str> {
-        self.subscribed.iter().flatten().map(String::as_str)
+        self.subscribed.iter().flat_map(|topics| topics.iter())
     }
 
-    fn compute_subscribed(&self) -> Option<BTreeSet<String>> {
+    fn compute_subscribed(&self) -> Option<Arc<TopicNames>> {
         if self.protocol_type.as_deref() != Some(CONSUMER) {
             return None;
         }
         if self.members.is_empty() {
-            return Some(BTreeSet::new());
+            return Some(Arc::default());
         }
         let protocol = self.protocol.as_deref()?;
-        let mut topics = BTreeSet::new();
-        for member in self.members.values() {
-            topics.extend(subscribed_topics(&member.metadata(protocol))?);
-        }
-        Some(topics)
+        let metadata = Vec::from_iter(self.members.values().map(|member| member.metadata(protocol)));
+        subscribed_topics(metadata.iter()).map(Arc::new)
     }
 }
 
@@ -833,7 +827,8 @@ impl ClassicGroup {
                 + metadata.map_or(0, |(_, metadata)| metadata.len())
                 + member.assignment.len()
         });
-        members.sum::<usize>() + self.id.len() + GROUP_RECORD_OVERHEAD_BYTES
+        let names = [&self.protocol_type, &self.protocol, &self.leader].into_iter().flatten().map(String::len);
+        members.chain(names).sum::<usize>() + self.id.len() + GROUP_RECORD_OVERHEAD_BYTES
     }
 
     fn persist(&mut self, cx: &mut GroupContext<'_, '_>) {
@@ -889,8 +884,7 @@ pub(super) fn allows_protocol(common: &Option<BTreeSet<&str>>, name: &str) -> bo
     common.as_ref().is_none_or(|common| common.contains(name))
 }
 
-/// Estimated size in bytes of a group's log record without its members. Assumes that the protocol names and the leader
-/// id are short, as they normally are.
+/// Estimated size in bytes of a group's log record without its members and names.
 pub(super) const GROUP_RECORD_OVERHEAD_BYTES: usize = 1_000;
 
 /// Returns the maximum bytes that a member takes in the group record, excluding its subscription and assignment.
@@ -903,18 +897,21 @@ fn group_key(group: &str) -> Bytes {
         .expect("the group id came from a request, so it fits in a record key")
 }
 
-/// Returns the topics in a serialized consumer subscription, or `None` if it is malformed.
-pub(crate) fn subscribed_topics(metadata: &[u8]) -> Option<Vec<String>> {
-    let subscription = read_subscription(metadata)?;
-    Some(subscription.topics.into_iter().map(Str::into_owned).collect())
+/// Returns the topics in serialized consumer subscriptions, or `None` if one is malformed or they have too many topics.
+pub(super) fn subscribed_topics<'m>(subscriptions: impl Iterator<Item = &'m Bytes>) -> Option<TopicNames> {
+    let mut names = Vec::new();
+    for metadata in subscriptions {
+        names.extend(read_subscription(metadata)?.topics);
+        if names.len() > MAX_PARSED_NAMES {
+            return None;
+        }
+    }
+    Some(names.iter().map(|name| &**name).collect::<TopicNames>()).filter(|topics| topics.len() <= MAX_GROUP_TOPICS)
 }
 
 /// Decodes a consumer subscription, ignoring fields added by newer versions. Returns `None` if it is malformed.
 pub(crate) fn read_subscription(metadata: &[u8]) -> Option<ConsumerProtocolSubscription<'_>> {
-    if let Ok(subscription) = decode_value(metadata) {
-        return Some(subscription);
-    }
-    let mut decoder = Decoder::new(metadata);
+    let mut decoder = Decoder::with_max_elements(metadata, MAX_EMBEDDED_ELEMENTS);
     let newest = *ConsumerProtocolSubscription::VERSIONS.end();
     let version = decoder.i16().ok().filter(|version| *version >= 0)?;
     ConsumerProtocolSubscription::decode(&mut decoder, version.min(newest)).ok()

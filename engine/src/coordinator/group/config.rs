@@ -1,6 +1,7 @@
 //! Group coordinator settings. Each field corresponds to a Kafka broker config.
 
 use super::assignor::Assignor;
+use crate::limits::MAX_GROUP_MEMBERS;
 
 /// The settings of the group coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,13 +62,14 @@ impl GroupConfig {
     pub(crate) fn new(number: impl Fn(&'static str) -> i64, text: impl Fn(&'static str) -> String) -> GroupConfig {
         let int = |name| i32::try_from(number(name)).unwrap_or(i32::MAX);
         let positive = |name| u64::try_from(number(name)).unwrap_or(0);
+        let max_size = |name| usize::try_from(number(name)).unwrap_or(0).min(MAX_GROUP_MEMBERS);
         let assignors = text("group.consumer.assignors");
         let policy = text("group.consumer.migration.policy").to_ascii_lowercase();
         let allows = |direction: &str| policy == "bidirectional" || policy == direction;
         let consumer = ConsumerConfig {
             session_timeout_ms: positive("group.consumer.session.timeout.ms"),
             heartbeat_interval_ms: int("group.consumer.heartbeat.interval.ms"),
-            max_size: usize::try_from(number("group.consumer.max.size")).unwrap_or(0),
+            max_size: max_size("group.consumer.max.size"),
             assignors: assignors.split(',').filter_map(|name| Assignor::from_name(name.trim())).collect(),
             regex_refresh_ms: positive("group.consumer.regex.refresh.interval.ms"),
             may_upgrade: allows("upgrade"),
@@ -77,7 +79,7 @@ impl GroupConfig {
             initial_rebalance_delay_ms: positive("group.initial.rebalance.delay.ms"),
             min_session_timeout_ms: int("group.min.session.timeout.ms"),
             max_session_timeout_ms: int("group.max.session.timeout.ms"),
-            max_size: usize::try_from(number("group.max.size")).unwrap_or(0),
+            max_size: max_size("group.max.size"),
             max_metadata_len: usize::try_from(number("offset.metadata.max.bytes")).unwrap_or(0),
             retention_ms: number("offsets.retention.minutes").saturating_mul(60_000),
             retention_check_interval_ms: positive("offsets.retention.check.interval.ms").max(1),
@@ -85,7 +87,7 @@ impl GroupConfig {
             share: ShareGroupConfig {
                 session_timeout_ms: positive("group.share.session.timeout.ms"),
                 heartbeat_interval_ms: int("group.share.heartbeat.interval.ms"),
-                max_size: usize::try_from(number("group.share.max.size")).unwrap_or(0),
+                max_size: max_size("group.share.max.size"),
             },
         }
     }

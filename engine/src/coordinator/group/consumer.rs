@@ -9,6 +9,7 @@
 //!
 //! All state except deadlines is built from `records`. `migration` lets classic members take part in the group.
 
+mod limits;
 pub(crate) mod migration;
 pub(crate) mod reconcile;
 pub(crate) mod records;
@@ -23,8 +24,10 @@ use super::assignor::{Assignor, Subscriber, Subscribers};
 use super::config::GroupConfig;
 use super::interval::AssignmentTimer;
 use super::records::{assignment, assignment_bytes};
+use super::subscriptions::{SubscribedTopics, TopicNames};
 use super::{Client, GroupContext};
 use crate::coordinator::Topics;
+use crate::limits::INCREMENTAL_STEP_BYTES;
 use crate::protocol::messages::consumer_group_describe::{
     Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
 };
@@ -88,7 +91,7 @@ pub(crate) struct MemberMetadata {
     /// How long the member may take to revoke partitions, in milliseconds.
     pub rebalance_timeout_ms: i32,
     /// The topics subscribed to by name.
-    pub subscribed: Arc<BTreeSet<String>>,
+    pub subscribed: Arc<TopicNames>,
     /// The subscription regex, if any.
     pub regex: Option<String>,
     /// The name of the member's preferred broker-side assignor.
@@ -193,14 +196,16 @@ pub(crate) struct ConsumerGroup {
     epoch: i32,
     hash: i64,
     members: BTreeMap<String, Member>,
-    subscriber_counts: SubscriberCounts,
+    /// The topics to which members subscribe by name or by regex.
+    subscribed: SubscribedTopics,
     /// Member ids by instance id.
     instances: BTreeMap<String, String>,
     assignment_epoch: i32,
     assignment_timer: AssignmentTimer,
     targets: BTreeMap<String, Assignment>,
-    /// The member that owns each partition, including partitions pending revocation.
-    owners: BTreeMap<Uuid, BTreeMap<i32, String>>,
+    /// The member that owns each partition, including partitions pending revocation. All partitions of a member
+    /// share one copy of its id.
+    owners: BTreeMap<Uuid, BTreeMap<i32, Arc<str>>>,
     /// Maps each regex that a member subscribes with to the topics that match it.
     regexes: BTreeMap<String, RegexEntry>,
     /// Whether the cluster's topics have changed since the group last computed `hash`, the hash of its subscribed
@@ -317,14 +322,14 @@ impl ConsumerGroup {
     /// Returns the subscribers of each topic, whether by name or by regex. Identical subscriptions are expanded only
     /// once.
     fn subscribers(&self) -> Subscribers<'_> {
-        let mut by_subscription: BTreeMap<(&BTreeSet<String>, Option<&str>), Vec<usize>> = BTreeMap::new();
+        let mut by_subscription: BTreeMap<(&TopicNames, Option<&str>), Vec<usize>> = BTreeMap::new();
         for (index, Member { metadata, .. }) in self.members.values().enumerate() {
             by_subscription.entry((&metadata.subscribed, metadata.regex.as_deref())).or_default().push(index);
         }
         let mut subscribers = Subscribers::new();
         for ((named, regex), indexes) in by_subscription {
-            let matched = regex.and_then(|regex| self.regexes.get(regex)).into_iter().flat_map(|known| &known.topics);
-            for topic in named.iter().chain(matched).collect::<BTreeSet<&String>>() {
+            let matched = self.matched_by(regex).into_iter().flat_map(|topics| topics.iter());
+            for topic in named.iter().chain(matched.filter(|topic| !named.contains(topic))) {
                 subscribers.entry(topic).or_default().extend(&indexes);
             }
         }
@@ -332,44 +337,23 @@ impl ConsumerGroup {
         subscribers
     }
 
-    /// Returns true if any member subscribes to `topic`, by name or by regex.
-    pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
-        self.subscriber_counts.0.contains_key(topic) || self.regexes.values().any(|known| known.topics.contains(topic))
+    /// Returns the topics that are known to match `regex`.
+    fn matched_by(&self, regex: Option<&str>) -> Option<&TopicNames> {
+        Some(&*self.regexes.get(regex?)?.topics)
     }
 
-    /// Returns the topics to which members subscribe by name or regex. A topic may be repeated.
+    /// Returns true if any member subscribes to `topic`, by name or by regex.
+    pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
+        self.subscribed.contains(topic)
+    }
+
+    /// Returns the topics to which members subscribe by name or regex.
     pub(crate) fn subscribed(&self) -> impl Iterator<Item = &str> {
-        let matched = self.regexes.values().flat_map(|known| &known.topics);
-        self.subscriber_counts.0.keys().chain(matched).map(String::as_str)
+        self.subscribed.iter()
     }
 
     fn compute_hash(&self, topics: &Topics) -> i64 {
-        let matched = self.regexes.values().flat_map(|known| &known.topics);
-        let names: BTreeSet<&String> = self.subscriber_counts.0.keys().chain(matched).collect();
-        topics_hash(names.into_iter().map(String::as_str), topics)
-    }
-}
-
-/// The number of members that subscribe to each topic by name.
-#[derive(Debug, Clone, Default)]
-struct SubscriberCounts(BTreeMap<String, usize>);
-
-impl SubscriberCounts {
-    /// Updates the counts for a member whose subscription changes from `before` to `after`.
-    fn change(&mut self, before: &BTreeSet<String>, after: &BTreeSet<String>) {
-        for topic in after.difference(before) {
-            match self.0.get_mut(topic) {
-                Some(count) => *count += 1,
-                None => drop(self.0.insert(topic.clone(), 1)),
-            }
-        }
-        for topic in before.difference(after) {
-            let count = self.0.get_mut(topic).expect("every subscribed topic has a subscriber count");
-            *count -= 1;
-            if *count == 0 {
-                self.0.remove(topic);
-            }
-        }
+        topics_hash(self.subscribed(), topics)
     }
 }
 
@@ -452,14 +436,14 @@ impl ConsumerGroup {
             .topic_partitions
             .as_ref()
             .map(|topics| assignment(topics.iter().map(|topic| (topic.topic_id, topic.partitions.clone()))));
-        check_regex(resolved_regex)?;
+        check_regex(resolved_regex, cx.context.max_record_bytes)?;
         let instance_id = request.instance_id.as_deref();
         let membership = self.membership(member_id, instance_id, epoch, owned.as_ref())?;
         let update = |before: &MemberMetadata| updated(before, request, client);
         let member_update =
             MemberUpdate { member_id, instance_id, update: &update, owned: owned.as_ref(), resolved_regex };
         let before = self.members.get(member_id).map(|member| member.current.assigned.clone()).unwrap_or_default();
-        self.update_member(cx, &member_update, membership);
+        self.update_member(cx, &member_update, membership)?;
         let group_timeout_ms = self.session_timeout_ms(cx);
         let interval_ms = cx.context.topics.numeric_group_config(&self.id, "consumer.heartbeat.interval.ms");
         let member = self.members.get_mut(member_id).expect("the member exists after its update");
@@ -540,21 +524,32 @@ impl ConsumerGroup {
 
     /// Runs the steps common to all heartbeats: updates the member's metadata, bumps the group epoch if subscriptions
     /// or topics changed, computes the target assignment for a new epoch, and reconciles the member.
+    ///
+    /// # Errors
+    /// If the group's subscriptions would exceed their limits. The group is unchanged.
     fn update_member(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
         member_update: &MemberUpdate<'_>,
         membership: Membership,
-    ) {
+    ) -> Result<(), GroupError> {
         let id = member_update.member_id;
-        if let Membership::ReturningStatic(former) = &membership {
-            self.replace(cx, former, id);
-        }
-        let before = self.members.get(id).map(|member| member.metadata.clone());
+        let former = match &membership {
+            Membership::ReturningStatic(former) => former.as_str(),
+            Membership::Existing | Membership::New => id,
+        };
+        let before = self.members.get(former).map(|member| member.metadata.clone());
         let is_new = before.is_none();
         let before = before.unwrap_or_default();
         let mut after = (member_update.update)(&before);
         after.instance_id = member_update.instance_id.map(str::to_owned).or(after.instance_id);
+        if after.subscribed != before.subscribed || after.regex != before.regex {
+            let resolved = member_update.resolved_regex.and_then(ResolvedRegex::topics);
+            self.check_subscription(former, &after, resolved)?;
+        }
+        if matches!(membership, Membership::ReturningStatic(_)) {
+            self.replace(cx, former, id);
+        }
         let mut changed = is_new || self.epoch == 0 || after.subscribed != before.subscribed;
         if is_new || after != before {
             self.change(cx, Change::Member(id.to_owned(), after.clone()));
@@ -571,6 +566,7 @@ impl ConsumerGroup {
             self.assign(cx);
         }
         self.reconcile(cx, id, member_update.owned);
+        Ok(())
     }
 
     /// Returns true if the request of member `id` may compute a target assignment now (KIP-1263). Two kinds of member
@@ -669,7 +665,7 @@ impl ConsumerGroup {
     ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let member_id = &*request.member_id;
         match request.instance_id.as_deref() {
-            None if self.members.contains_key(member_id) => self.remove(cx, member_id),
+            None if self.members.contains_key(member_id) => self.remove(cx, &[member_id]),
             None => return unknown_member(member_id, &self.id),
             Some(instance_id) => {
                 let Some(known_id) = self.instances.get(instance_id).cloned() else {
@@ -680,7 +676,7 @@ impl ConsumerGroup {
                 }
                 match request.member_epoch {
                     STATIC_LEAVE_EPOCH => self.leave_temporarily(cx, member_id),
-                    _ => self.remove(cx, member_id),
+                    _ => self.remove(cx, &[member_id]),
                 }
             }
         }
@@ -704,20 +700,21 @@ impl ConsumerGroup {
         self.members.get_mut(id).expect("the leaving member exists").rebalance_deadline = None;
     }
 
-    /// Removes a member and bumps the group epoch.
+    /// Removes the members `ids`, which must exist, and bumps the group epoch once.
     ///
     /// Exception: the epoch stays the same if the group is about to be converted to the classic protocol. The
     /// conversion uses the epoch as the generation id, and members would drop their partitions if it changed
     /// unexpectedly.
-    pub(crate) fn remove(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
-        let Some(member) = self.members.get(id) else { return };
-        let regex = member.metadata.regex.clone();
-        self.change(cx, Change::CurrentTombstone(id.to_owned()));
-        self.change(cx, Change::TargetTombstone(id.to_owned()));
-        self.change(cx, Change::MemberTombstone(id.to_owned()));
-        if let Some(regex) = regex {
-            self.drop_regex(cx, &regex);
+    fn remove(&mut self, cx: &mut GroupContext<'_, '_>, ids: &[&str]) {
+        if ids.is_empty() {
+            return;
         }
+        for id in ids {
+            self.change(cx, Change::CurrentTombstone((*id).to_owned()));
+            self.change(cx, Change::TargetTombstone((*id).to_owned()));
+            self.change(cx, Change::MemberTombstone((*id).to_owned()));
+        }
+        self.drop_unused_regexes(cx);
         // The downgraded group must keep the epoch that its members know. A different generation would make them drop
         // all their partitions.
         if self.can_downgrade(cx) {
@@ -728,19 +725,26 @@ impl ConsumerGroup {
     }
 
     /// Removes members whose session, rebalance or sync deadline has passed. Returns true if any were removed.
+    /// Members that do not fit into the step stay until the next call.
     pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) -> bool {
         let now_ms = cx.context.now_ms;
         let is_expired = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
-        let expired: Vec<_> =
-            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        let expired = self.members.iter().filter(|(_, member)| is_expired(member));
+        let mut bytes = cx.step.size_bytes();
+        let fitting = expired.take_while(|(id, member)| {
+            let fits = bytes < INCREMENTAL_STEP_BYTES;
+            bytes += self.removal_bytes(id, member);
+            fits
+        });
+        let expired = Vec::from_iter(fitting.map(|(id, _)| id.clone()));
         for id in &expired {
             tracing::info!(
                 group = self.id,
                 member = id,
                 "session or rebalance timed out; removing the member from the consumer group"
             );
-            self.remove(cx, id);
         }
+        self.remove(cx, &Vec::from_iter(expired.iter().map(String::as_str)));
         !expired.is_empty()
     }
 
@@ -825,7 +829,7 @@ impl ConsumerGroup {
             member_epoch: member.current.epoch,
             client_id: member.metadata.client.id.clone().into(),
             client_host: member.metadata.client.host.clone().into(),
-            subscribed_topic_names: member.metadata.subscribed.iter().map(|name| name.clone().into()).collect(),
+            subscribed_topic_names: member.metadata.subscribed.iter().map(|name| name.to_owned().into()).collect(),
             subscribed_topic_regex: Some(member.metadata.regex.clone().unwrap_or_default().into()),
             assignment: described(&member.current.assigned),
             target_assignment: described(self.targets.get(id).unwrap_or(&none)),
@@ -856,7 +860,7 @@ fn updated(before: &MemberMetadata, request: &ConsumerGroupHeartbeatRequest<'_>,
         after.assignor = Some(assignor.to_owned());
     }
     if let Some(topics) = &request.subscribed_topic_names {
-        after.subscribed = Arc::new(topics.iter().map(|topic| topic.to_string()).collect());
+        after.subscribed = Arc::new(topics.iter().map(|topic| &**topic).collect());
     }
     if let Some(regex) = request.subscribed_topic_regex.as_deref() {
         after.regex = (!regex.is_empty()).then(|| regex.to_owned());

@@ -3,35 +3,55 @@
 //! When memory is exhausted, existing members keep their sessions, and read-only requests and timers are still
 //! processed. Invariant: a rejected request leaves the groups unchanged.
 
+use bytes::Bytes;
+
+use super::assignor::Assignment;
 use super::read_only::WriteScope;
 use super::share::requests::ShareGroupRequest;
-use super::{Group, GroupCoordinator, GroupRequest};
+use super::sizes::GroupSize;
+use super::{Client, Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
+use crate::memory::heap::{block_bytes, entry_bytes, map_bytes, node_bytes, shared_bytes, tree_bytes};
 use crate::protocol::ErrorCode;
-use crate::protocol::messages::offset_commit::OffsetCommitRequest;
-use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 use crate::stats::limits::Limit;
 
-/// The fixed part of the estimate of how much memory a request can add to a group, in bytes. It covers one new member
-/// and its broker-computed assignment. The data in the request is counted on top.
-const GROWTH_BYTES: usize = 64 << 10;
+/// The most memory that a request can add to a group besides its data and the assignment, in bytes. It covers one new
+/// member with the longest client id.
+const GROWTH_BYTES: usize = 256 << 10;
+/// The most memory that one byte of a subscription can take in a consumer group or share group.
+const SUBSCRIPTION_GROWTH_FACTOR: usize = 40;
+/// The most memory that assigning a partition can add to a group, in bytes. A member's first partition of a topic takes
+/// the most.
+const PARTITION_GROWTH_BYTES: usize = 1_500;
+
+/// Memory of a group's entries in the coordinator's maps, in bytes, without its id.
+const GROUP_BYTES: usize = entry_bytes::<String, Group>()
+    + entry_bytes::<String, (usize, Option<GroupSize>)>()
+    + 3 * entry_bytes::<String, u64>();
+/// The copies of a group's id: in the group, and in the coordinator's five maps.
+const GROUP_ID_COPIES: usize = 6;
+/// Memory of the first nodes of the coordinator's maps, in bytes.
+const ROOT_BYTES: usize = node_bytes::<String, Group>() + 6 * node_bytes::<String, u64>();
+
+/// Returns the memory of an assignment, in bytes.
+pub(super) fn assignment_memory(assignment: &Assignment) -> usize {
+    map_bytes(assignment) + assignment.values().map(|all| tree_bytes::<i32, ()>(all.len())).sum::<usize>()
+}
+
+/// Returns the memory of the protocols of a classic member, in bytes.
+pub(super) fn protocols_memory(protocols: &[(String, Bytes)]) -> usize {
+    let contents = protocols.iter().map(|(name, metadata)| block_bytes(name.capacity()) + shared_bytes(metadata.len()));
+    block_bytes(size_of_val(protocols)) + contents.sum::<usize>()
+}
+
+impl Client {
+    /// Returns the memory of the strings, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        block_bytes(self.id.capacity()) + block_bytes(self.host.capacity())
+    }
+}
 
 impl GroupRequest {
-    /// Estimates how many bytes this request can add to the memory use of the group that it addresses. The actual
-    /// increase may be slightly higher if the broker computes a new assignment.
-    fn growth(&self) -> usize {
-        let request_bytes = match self {
-            GroupRequest::Join { request, .. } => super::join_record_bytes(request),
-            GroupRequest::Sync(request) => request.assignments.iter().map(|assigned| assigned.assignment.len()).sum(),
-            GroupRequest::ConsumerHeartbeat { request, .. } => super::heartbeat_record_bytes(request),
-            GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
-                request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
-            }
-            _ => 0,
-        };
-        GROWTH_BYTES + 4 * request_bytes
-    }
-
     /// Returns the error code for a request rejected because the coordinator is out of memory. The error is retriable,
     /// unless the member's metadata exceeds the maximum record size, in which case no retry could succeed.
     fn memory_error(&self, max_record_bytes: usize) -> ErrorCode {
@@ -50,9 +70,49 @@ impl GroupRequest {
 }
 
 impl GroupCoordinator {
-    /// Returns the estimated memory use of all groups, offsets and baselines, in bytes.
+    /// Returns an upper limit on the memory use of all groups, offsets and baselines, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.total_group_bytes + self.offsets.memory_bytes() + self.baselines.bytes()
+        let root_bytes = if self.groups.is_empty() { 0 } else { ROOT_BYTES };
+        root_bytes + self.total_group_bytes + self.offsets.memory_bytes() + self.baselines.bytes()
+    }
+
+    /// Returns the memory use of group `id` without its offsets, in bytes. A description of the group needs no more.
+    pub(super) fn group_bytes(&self, id: &str) -> usize {
+        self.group_usage.get(id).map_or(0, |(bytes, _)| *bytes)
+    }
+
+    /// Returns the most bytes that `request` can add to the memory use of group `id`.
+    fn max_growth(&self, context: &Context<'_>, id: &str, request: &GroupRequest) -> usize {
+        let group = self.groups.get(id);
+        let is_consumer_group = matches!(group, Some(Group::Consumer(_)));
+        let subscription_bytes = match request {
+            GroupRequest::Join { request, .. } if is_consumer_group => super::join_record_bytes(request),
+            GroupRequest::Join { request, .. } => {
+                return GROWTH_BYTES + 2 * super::join_record_bytes(request) + self.group_bytes(id);
+            }
+            GroupRequest::Sync(request) => {
+                let assignments = request.assignments.iter().map(|assigned| assigned.assignment.len());
+                return GROWTH_BYTES + 3 * assignments.sum::<usize>() + self.group_bytes(id);
+            }
+            GroupRequest::ConsumerHeartbeat { request, client, resolved_regex, .. } => {
+                let own_bytes = super::heartbeat_record_bytes(request, client);
+                match (group, resolved_regex) {
+                    (Some(Group::Consumer(group)), None) if group.is_keep_alive(request, client) => return 0,
+                    // An upgrade parses the subscriptions of all members.
+                    (Some(Group::Classic(_)), _) => own_bytes + self.group_bytes(id),
+                    _ => own_bytes,
+                }
+            }
+            GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
+                request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
+            }
+            _ => 0,
+        };
+        // A downgrade adds the record of the classic group, and a regex can match every topic.
+        GROWTH_BYTES
+            + SUBSCRIPTION_GROWTH_FACTOR * subscription_bytes
+            + PARTITION_GROWTH_BYTES * context.topics.partitions
+            + self.group_bytes(id)
     }
 
     /// Handles a request, or rejects it if it would exceed the memory budget.
@@ -74,9 +134,7 @@ impl GroupCoordinator {
                 let id = id.to_owned();
                 self.handle_with_rollback(context, ticket, &id, request)
             }
-            WriteScope::Unrestricted if self.growth_of_offsets(&request) > context.memory_left => {
-                Step::rejected(ticket, ErrorCode::CoordinatorLoadInProgress)
-            }
+            // A commit checks the memory for its offsets itself, and may create a group.
             WriteScope::Unrestricted => {
                 let id = match &request {
                     GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
@@ -85,6 +143,7 @@ impl GroupCoordinator {
                     GroupRequest::CommitInTransaction { request, .. } => Some(request.group_id.to_string()),
                     _ => None,
                 };
+                let id = id.filter(|id| !self.group_usage.contains_key(id));
                 let step = self.dispatch(context, ticket, request);
                 id.into_iter().for_each(|id| self.update_memory_usage(&id));
                 step
@@ -128,7 +187,7 @@ impl GroupCoordinator {
         id: &str,
         request: GroupRequest,
     ) -> Step {
-        let may_exceed = request.growth() > context.memory_left;
+        let may_exceed = self.max_growth(context, id, &request) > context.memory_left;
         let memory_error = request.memory_error(context.max_record_bytes);
         let is_heartbeat = request.bypasses_backpressure();
         let before = if may_exceed { self.groups.get(id).cloned() } else { None };
@@ -148,39 +207,9 @@ impl GroupCoordinator {
         Step::rejected(ticket, memory_error)
     }
 
-    /// Returns the maximum bytes of extra memory needed to store the offsets that the request commits. Returns 0 if it
-    /// is not an offset commit.
-    fn growth_of_offsets(&self, request: &GroupRequest) -> usize {
-        match request {
-            GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
-                self.growth_of_commit(request)
-            }
-            GroupRequest::CommitInTransaction { request, .. } => self.growth_of_commit_in_transaction(request),
-            _ => 0,
-        }
-    }
-
-    fn growth_of_commit(&self, request: &OffsetCommitRequest<'_>) -> usize {
-        let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |part| (topic, part)));
-        let growth = partitions.map(|(topic, part)| {
-            let metadata = part.committed_metadata.as_ref().map_or(0, |metadata| metadata.len());
-            self.offsets.growth(&request.group_id, &topic.name, part.partition_index, metadata, false)
-        });
-        growth.sum()
-    }
-
-    fn growth_of_commit_in_transaction(&self, request: &TxnOffsetCommitRequest<'_>) -> usize {
-        let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |part| (topic, part)));
-        let growth = partitions.map(|(topic, part)| {
-            let metadata = part.committed_metadata.as_ref().map_or(0, |metadata| metadata.len());
-            self.offsets.growth(&request.group_id, &topic.name, part.partition_index, metadata, true)
-        });
-        growth.sum()
-    }
-
     /// Recomputes the memory estimate and the size of a group that was changed or removed.
     pub(super) fn update_memory_usage(&mut self, id: &str) {
-        let usage = self.groups.get(id).map(|group| (group.memory_bytes(id), group.size()));
+        let usage = self.groups.get_mut(id).map(|group| (group.measure(id), group.size()));
         let before = match usage {
             Some(usage) => self.group_usage.insert(id.to_owned(), usage),
             None => self.group_usage.remove(id),
@@ -197,20 +226,16 @@ impl GroupCoordinator {
 }
 
 impl Group {
-    /// Returns the group's estimated memory use, in bytes.
-    fn memory_bytes(&self, id: &str) -> usize {
+    /// Frees the group's empty maps, and returns an upper limit on its memory use, in bytes.
+    fn measure(&mut self, id: &str) -> usize {
         let bytes = match self {
-            Group::Classic(group) => group.memory_bytes(),
-            // The record size already includes the group id and a fixed overhead per member.
-            Group::Consumer(group) => 2 * group.size_bytes() as usize,
-            Group::Share(group) => 2 * group.size_bytes() as usize,
+            Group::Classic(group) => group.measure(),
+            Group::Consumer(group) => group.measure(),
+            Group::Share(group) => group.measure(),
         };
-        GROUP_BYTES + 4 * id.len() + bytes
+        GROUP_BYTES + GROUP_ID_COPIES * block_bytes(id.len()) + bytes
     }
 }
-
-/// Estimated memory use of an empty group, in bytes.
-const GROUP_BYTES: usize = 600;
 
 #[cfg(test)]
 mod tests;

@@ -18,9 +18,11 @@ mod offset_requests;
 pub mod positions;
 mod read_only;
 mod records;
+mod replay;
 pub mod share;
 mod sizes;
 mod snapshot;
+mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,10 +30,8 @@ use std::sync::Arc;
 
 use super::offsets::Offsets;
 use super::snapshots::SnapshotScheduler;
-use super::{Context, Producer, Record, Reply, Step, Ticket};
-use crate::protocol::data::{
-    ConsumerGroupPartitionMetadataKey, GroupBaselineKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
-};
+use super::{Context, Reply, Step, Ticket};
+use crate::memory::heap::release_if_empty;
 use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
 use crate::protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
@@ -47,12 +47,10 @@ use crate::protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDelete
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
 use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
-use crate::protocol::value::{decode_key, record_type};
-use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+use crate::protocol::{ErrorCode, Uuid};
 use baselines::{BaselineOffsets, Baselines};
 use classic::ClassicGroup;
 use config::GroupConfig;
-use consumer::records::{Change, ConsumerChange};
 use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
 use consumer::{ConsumerGroup, GroupError};
 use positions::GroupPositions;
@@ -60,6 +58,9 @@ use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
 use sizes::{GroupSize, GroupSizes};
 use snapshot::SnapshotCursor;
+
+/// The total memory of the groups whose timers one step handles, in bytes. It limits the work and the replies.
+const MAX_TICK_BYTES: usize = 4 << 20;
 
 /// The client that sent a request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -153,6 +154,15 @@ pub enum GroupRequest {
     },
     /// DeleteGroups for these group ids. The reply keeps their order.
     Delete(Vec<String>),
+    /// The remainder of a `Delete` request that has filled a step.
+    ContinueDelete {
+        /// All group ids of the request.
+        ids: Vec<String>,
+        /// The results for the first groups.
+        results: Vec<DeletableGroupResult<'static>>,
+    },
+    /// Asks how much memory a description of each of these groups can need. The reply keeps their order.
+    Measure(Vec<String>),
     /// ConsumerGroupHeartbeat (KIP-848): a member joins, leaves or keeps its session alive.
     ConsumerHeartbeat {
         /// The decoded request.
@@ -201,6 +211,8 @@ pub enum GroupReply {
     List(Vec<ListedGroup<'static>>),
     /// One deletion result per requested group.
     Delete(Vec<DeletableGroupResult<'static>>),
+    /// The bytes for each requested group, or 0 if it does not exist.
+    Measure(Vec<usize>),
     /// The ConsumerGroupHeartbeat response.
     ConsumerHeartbeat(ConsumerGroupHeartbeatResponse<'static>),
     /// One description per requested consumer group.
@@ -285,6 +297,8 @@ pub(crate) struct GroupCoordinator {
     scheduled: BTreeMap<String, u64>,
     /// The time of the next check for expired offsets.
     expire_at: Option<u64>,
+    /// The id of the group with which the check in progress continues.
+    expiry_cursor: Option<String>,
     snapshots: SnapshotScheduler,
     /// The group and member at which the current snapshot resumes. A snapshot writes all groups to the log again, a few
     /// at a time, so that older records can be deleted.
@@ -306,6 +320,7 @@ impl GroupCoordinator {
             timers: BTreeSet::new(),
             scheduled: BTreeMap::new(),
             expire_at: None,
+            expiry_cursor: None,
             snapshots: SnapshotScheduler::new(snapshot_after_bytes),
             snapshot_cursor: SnapshotCursor::default(),
         }
@@ -347,8 +362,9 @@ impl GroupCoordinator {
                 step.reply(ticket, reply);
             }
             GroupRequest::RestoreOffsets(request) => {
-                let reply = self.restore_offsets(context, &mut step, request);
-                step.reply(ticket, reply);
+                if let Some(reply) = self.restore_offsets(context, &mut step, request) {
+                    step.reply(ticket, reply);
+                }
             }
             GroupRequest::CommitInTransaction { request, version } => {
                 let reply = self.commit_in_transaction(context, &mut step, &request, version);
@@ -358,10 +374,10 @@ impl GroupCoordinator {
                 let reply = self.fetch(context.topics, &request, stable, max_bytes);
                 step.reply(ticket, reply);
             }
-            GroupRequest::DeleteOffsets(request) => {
-                let reply = self.delete_offsets(&mut step, &request);
-                step.reply(ticket, reply);
-            }
+            GroupRequest::DeleteOffsets(request) => match self.delete_offsets(&mut step, &request) {
+                Some(reply) => step.reply(ticket, reply),
+                None => step.continuation = Some(GroupRequest::DeleteOffsets(request)),
+            },
             GroupRequest::Describe(ids) => {
                 let groups = ids.iter().map(|id| self.describe(id)).collect();
                 step.reply(ticket, GroupReply::Describe(groups));
@@ -370,9 +386,10 @@ impl GroupCoordinator {
                 let listed = self.list(&states, &types);
                 step.reply(ticket, GroupReply::List(listed));
             }
-            GroupRequest::Delete(ids) => {
-                let results = ids.iter().map(|id| self.delete(context, &mut step, id)).collect();
-                step.reply(ticket, GroupReply::Delete(results));
+            GroupRequest::Delete(ids) => self.delete(context, &mut step, ticket, ids, Vec::new()),
+            GroupRequest::ContinueDelete { ids, results } => self.delete(context, &mut step, ticket, ids, results),
+            GroupRequest::Measure(ids) => {
+                step.reply(ticket, GroupReply::Measure(ids.iter().map(|id| self.group_bytes(id)).collect()));
             }
             GroupRequest::ConsumerHeartbeat { request, client, resolved_regex, .. } => {
                 let result =
@@ -437,6 +454,8 @@ impl GroupCoordinator {
         self.schedule(id, None);
         self.groups.remove(id);
         self.update_memory_usage(id);
+        release_if_empty(&mut self.groups);
+        release_if_empty(&mut self.group_usage);
     }
 
     /// Removes the group from memory if it has no members, no committed offsets and no records in `__consumer_offsets`.
@@ -489,7 +508,7 @@ impl GroupCoordinator {
                 group.join(cx, ticket, request, version, client);
                 Ok(())
             }
-            Group::Consumer(_) if join_record_bytes(request) > cx.context.max_record_bytes => {
+            Group::Consumer(_) if join_record_bytes(request) + client.id.len() > cx.context.max_record_bytes => {
                 Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()))
             }
             Group::Consumer(group) => group.join(cx, ticket, request, version, &client),
@@ -557,10 +576,12 @@ impl GroupCoordinator {
     }
 
     /// Gives a consumer group the result of a background search for the topics that match one of its subscription
-    /// regexes.
-    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
-        if let Some(Group::Consumer(group)) = self.groups.get_mut(resolved_regex.group()) {
-            group.store_resolved_regex(resolved_regex);
+    /// regexes. A result that needs more than `memory_left` bytes counts as a failure.
+    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex, memory_left: usize) {
+        let id = resolved_regex.group().to_owned();
+        if let Some(Group::Consumer(group)) = self.groups.get_mut(&id) {
+            group.store_resolved_regex(resolved_regex, memory_left);
+            self.update_memory_usage(&id);
         }
     }
 
@@ -574,7 +595,7 @@ impl GroupCoordinator {
     ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let id = &*request.group_id;
         check_consumer_heartbeat(&self.config, request)?;
-        if heartbeat_record_bytes(request) > context.max_record_bytes {
+        if heartbeat_record_bytes(request, client) > context.max_record_bytes {
             return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
         }
         self.ensure_consumer_group(context, step, request, resolved_regex)?;
@@ -612,7 +633,7 @@ impl GroupCoordinator {
             }
             other => {
                 // Validate the regex first, so that a rejected heartbeat does not convert the group.
-                check_regex(resolved_regex)?;
+                check_regex(resolved_regex, cx.context.max_record_bytes)?;
                 match other {
                     Some(Group::Classic(group)) if group.state() == classic::ClassicGroupState::Empty => {
                         cx.step.records.push(group.tombstone());
@@ -676,16 +697,14 @@ impl GroupCoordinator {
         if request.group_id.is_empty() {
             return Reply::Rejected(ErrorCode::InvalidGroupId);
         }
+        if let Some(Group::Consumer(group)) = self.groups.get(&*request.group_id)
+            && group.max_removal_bytes(request.members.len()) > context.max_step_bytes()
+        {
+            return Reply::Rejected(ErrorCode::UnknownServerError);
+        }
         let members = self.with_group(context, step, &request.group_id, |group, cx| match group {
             Group::Classic(group) => group.leave(cx, &request.members),
-            Group::Consumer(group) => {
-                let left = request.members.iter().map(|identity| MemberResponse {
-                    member_id: identity.member_id.clone(),
-                    group_instance_id: identity.group_instance_id.clone(),
-                    error_code: group.leave_classic(cx, identity).code(),
-                });
-                left.collect()
-            }
+            Group::Consumer(group) => group.leave_classic(cx, &request.members),
             Group::Share(_) => Vec::new(),
         });
         let members = members.filter(|members| !members.is_empty() || request.members.is_empty());
@@ -713,13 +732,14 @@ fn join_record_bytes(request: &JoinGroupRequest<'_>) -> usize {
 }
 
 /// Estimates the size in bytes of the member record written for this heartbeat.
-fn heartbeat_record_bytes(request: &ConsumerGroupHeartbeatRequest<'_>) -> usize {
+fn heartbeat_record_bytes(request: &ConsumerGroupHeartbeatRequest<'_>, client: &Client) -> usize {
     let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
     let texts = [&request.instance_id, &request.rack_id, &request.subscribed_topic_regex, &request.server_assignor];
     let texts = texts.into_iter().flatten().map(|text| text.len());
     names.chain(texts).sum::<usize>()
         + request.group_id.len()
         + request.member_id.len()
+        + client.id.len()
         + consumer::MEMBER_RECORD_OVERHEAD_BYTES
 }
 
@@ -769,15 +789,20 @@ fn check_consumer_heartbeat(
     }
 }
 
-/// Methods that handle expired timers, react to topic changes and replay the coordinator's log.
+/// Methods that handle expired timers and react to topic changes.
 impl GroupCoordinator {
     /// Processes expired group timers, and runs offset expiration and snapshots when they are due.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         let now_ms = context.now_ms;
-        let due: Vec<String> =
-            self.timers.iter().take_while(|(at, _)| *at <= now_ms).map(|(_, id)| id.clone()).collect();
-        for id in due {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= now_ms).map(|(_, id)| id.clone());
+        let mut bytes = 0;
+        for id in Vec::from_iter(due) {
+            // The remaining timers stay due. Without space, each gets its turn, because the first ones may stay due.
+            if context.has_space && (step.is_full() || bytes > MAX_TICK_BYTES) {
+                break;
+            }
+            bytes += self.group_bytes(&id);
             if context.has_space {
                 self.tick_group(context, &mut step, &id);
                 self.update_baselines(context, &mut step, &id);
@@ -794,10 +819,8 @@ impl GroupCoordinator {
             return step;
         }
         if self.expire_at.is_some_and(|at| at <= now_ms) {
-            self.expire_at = Some(now_ms + self.config.retention_check_interval_ms);
-            if !context.clock_is_suspect {
-                self.expire_offsets(context, &mut step);
-            }
+            let has_more = !context.clock_is_suspect && self.continue_expiry(context, &mut step);
+            self.expire_at = Some(now_ms + if has_more { 1 } else { self.config.retention_check_interval_ms });
         }
         if self.snapshots.is_due(now_ms) {
             self.continue_snapshot(context, &mut step);
@@ -834,19 +857,26 @@ impl GroupCoordinator {
     /// topics. The offsets are deleted even if a new topic already has the same name.
     ///
     /// `removed` lists the deleted topics by name and id. If it is `None`, every topic with offsets is checked against
-    /// the current metadata.
+    /// the current metadata. If the step is full, the caller must repeat the call.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         let mut step = Step::default();
-        for (topic, id) in removed.into_iter().flatten() {
-            self.offsets.remove_topic(topic, |topic_id| topic_id.is_none_or(|topic_id| topic_id == *id), &mut step);
+        match removed {
+            Some([]) => {}
+            Some(removed) => {
+                let names = BTreeSet::from_iter(removed.iter().map(|(name, _)| name.as_str()));
+                let ids = BTreeSet::from_iter(removed.iter().map(|(_, id)| *id));
+                self.offsets.remove_topics(Some(&names), |_, id| id.is_none_or(|id| ids.contains(&id)), &mut step);
+            }
+            None => {
+                let is_removed = |name: &str, id: Option<Uuid>| {
+                    context.topics.get(name).is_none_or(|topic| id.is_some_and(|id| id != topic.id))
+                };
+                self.offsets.remove_topics(None, is_removed, &mut step);
+            }
         }
-        for topic in if removed.is_none() { self.offsets.topics() } else { BTreeSet::new() } {
-            let current_id = context.topics.get(&topic).map(|topic| topic.id);
-            let is_removed =
-                |topic_id: Option<Uuid>| current_id.is_none() || topic_id.is_some() && topic_id != current_id;
-            self.offsets.remove_topic(&topic, is_removed, &mut step);
-        }
-        for group in self.groups.values_mut() {
+        let mut shrunk = Vec::new();
+        for (id, group) in &mut self.groups {
+            let records = step.records.len();
             match group {
                 Group::Classic(_) => {}
                 Group::Consumer(group) => group.topics_changed(),
@@ -854,7 +884,9 @@ impl GroupCoordinator {
                     group.topics_changed(&mut GroupContext { context, config: &self.config, step: &mut step });
                 }
             }
+            shrunk.extend((step.records.len() > records).then(|| id.clone()));
         }
+        shrunk.iter().for_each(|id| self.update_memory_usage(id));
         if removed.is_none_or(|removed| !removed.is_empty()) {
             self.forget_deleted_topics(context, &mut step);
         }
@@ -887,104 +919,6 @@ impl GroupCoordinator {
     /// Commits or discards the producer's pending transactional offsets.
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
         self.offsets.on_transaction_ended(producer_id, committed);
-    }
-
-    /// Applies one record of the log.
-    ///
-    /// # Errors
-    /// Fails if the record is malformed or of an unknown type.
-    pub(crate) fn replay(
-        &mut self,
-        offset: i64,
-        producer: Option<Producer>,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), DecodeError> {
-        self.snapshots.track_record(offset, Record::size_of(key, value));
-        match record_type(key)? {
-            kind @ (LegacyOffsetCommitKey::RECORD_TYPE | OffsetCommitKey::RECORD_TYPE) => {
-                if let Some(group) = self.offsets.replay(kind, producer, key, value)?
-                    && !self.groups.contains_key(&group)
-                {
-                    let simple = ClassicGroup::new(&group);
-                    self.groups.insert(group, Group::Classic(simple));
-                }
-            }
-            GroupMetadataKey::RECORD_TYPE => {
-                let key: GroupMetadataKey<'_> = decode_key(key)?;
-                match value {
-                    None if matches!(self.groups.get(&*key.group), Some(Group::Classic(_))) => {
-                        self.replay_group_tombstone(&key.group);
-                    }
-                    None => {}
-                    Some(value) => {
-                        let group = ClassicGroup::from_record(&key.group, value)?;
-                        self.groups.insert(key.group.into_owned(), Group::Classic(group));
-                    }
-                }
-            }
-            GroupBaselineKey::RECORD_TYPE => self.baselines.replay(key, value)?,
-            // Subscription metadata written by older Kafka versions; ignored.
-            ConsumerGroupPartitionMetadataKey::RECORD_TYPE => {}
-            kind => match Change::read(kind, key, value)? {
-                Some((group, change)) => self.replay_change(group, change),
-                None => match share::records::Change::read(kind, key, value)? {
-                    Some((group, change)) => self.replay_share_change(group, change),
-                    // A record type from a newer version.
-                    None => {
-                        return Err(DecodeError::UnsupportedVersion { name: "group record type", version: kind });
-                    }
-                },
-            },
-        }
-        Ok(())
-    }
-
-    /// Replays a group's tombstone. The group's offsets remain until their own tombstones are replayed.
-    fn replay_group_tombstone(&mut self, id: &str) {
-        self.groups.remove(id);
-        if self.offsets.has_any(id) {
-            self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
-        }
-    }
-
-    fn replay_change(&mut self, id: String, change: Change) {
-        if !matches!(self.groups.get(&id), Some(Group::Consumer(_))) {
-            // A tombstone must not create a group that was deleted or has changed type.
-            if !matches!(
-                change,
-                Change::Group { .. } | Change::Member(..) | Change::Specific(ConsumerChange::Regex(..))
-            ) {
-                return;
-            }
-            self.groups.insert(id.clone(), Group::Consumer(ConsumerGroup::new(&id)));
-        }
-        let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupTombstone {
-            return self.replay_group_tombstone(&id);
-        }
-        group.apply(change);
-    }
-}
-
-/// Methods that rebuild share groups from their log records.
-impl GroupCoordinator {
-    fn replay_share_change(&mut self, id: String, change: share::records::Change) {
-        use share::records::{Change, ShareChange};
-        if !matches!(self.groups.get(&id), Some(Group::Share(_))) {
-            if !matches!(
-                change,
-                Change::Group { .. } | Change::Member(..) | Change::Specific(ShareChange::Partitions(..))
-            ) {
-                return;
-            }
-            self.groups.insert(id.clone(), Group::Share(ShareGroup::new(&id)));
-        }
-        let Some(Group::Share(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupTombstone {
-            return self.replay_group_tombstone(&id);
-        }
-        group.apply(change);
     }
 }
 

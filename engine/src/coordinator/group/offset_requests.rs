@@ -1,9 +1,13 @@
 //! Handlers for OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete, and offset expiration.
 
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
 use super::classic::ClassicGroup;
-use super::{Group, GroupCoordinator, GroupReply};
-use crate::coordinator::offsets::{CommittedOffset, FetchedOffset};
+use super::{Group, GroupCoordinator, GroupReply, GroupRequest};
+use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Producer, Reply, Step, Topics};
+use crate::limits::{INCREMENTAL_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
 use crate::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
@@ -19,9 +23,6 @@ use crate::protocol::messages::txn_offset_commit::{
 };
 use crate::protocol::{ErrorCode, Uuid};
 
-/// Maximum size of an offset record in bytes, excluding its strings.
-const RECORD_OVERHEAD_BYTES: usize = 76;
-
 /// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;
 
@@ -36,6 +37,53 @@ fn current_topic_id(topics: &Topics, name: &str, requested_id: Uuid) -> Result<U
     match requested_id.is_zero() {
         true => current.ok_or(ErrorCode::UnknownTopicOrPartition),
         false => current.filter(|id| *id == requested_id).ok_or(ErrorCode::UnknownTopicId),
+    }
+}
+
+/// One partition's element of an OffsetCommit or TxnOffsetCommit request.
+#[derive(Clone, Copy)]
+struct RequestedOffset<'r> {
+    topic_id: Uuid,
+    offset: i64,
+    leader_epoch: i32,
+    metadata: &'r str,
+}
+
+/// The valid elements of a commit, which are checked as a whole before the first record is built.
+struct CommitPlan<'r> {
+    group: &'r str,
+    max_metadata_len: usize,
+    max_record_bytes: usize,
+    /// By topic and partition. Of several elements for one partition, only the last counts.
+    offsets: BTreeMap<&'r str, BTreeMap<i32, RequestedOffset<'r>>>,
+    /// The elements that a later one has replaced. Only a planted bug keeps them.
+    replaced: Vec<(&'r str, i32, RequestedOffset<'r>)>,
+}
+
+impl<'r> CommitPlan<'r> {
+    /// Adds an element if it is valid. Returns the error code for its entry in the response.
+    fn add(&mut self, topic: &'r str, partition: i32, requested: Result<RequestedOffset<'r>, ErrorCode>) -> i16 {
+        let requested = match requested {
+            Ok(requested) => requested,
+            Err(error) => return error.code(),
+        };
+        // Kafka counts UTF-16 code units, although the config's name says bytes.
+        let metadata = requested.metadata;
+        if metadata.len() > self.max_metadata_len && metadata.encode_utf16().count() > self.max_metadata_len {
+            return ErrorCode::OffsetMetadataTooLarge.code();
+        }
+        if record_bytes(self.group, topic, metadata.len()) > self.max_record_bytes {
+            return ErrorCode::InvalidCommitOffsetSize.code();
+        }
+        let replaced = self.offsets.entry(topic).or_default().insert(partition, requested);
+        if planted!(UnboundedOffsetCommit) {
+            self.replaced.extend(replaced.map(|replaced| (topic, partition, replaced)));
+        }
+        ErrorCode::None.code()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&'r str, i32, RequestedOffset<'r>)> {
+        self.offsets.iter().flat_map(|(topic, all)| all.iter().map(|(index, requested)| (*topic, *index, *requested)))
     }
 }
 
@@ -75,12 +123,13 @@ impl GroupCoordinator {
         self.store_commit(context, step, request)
     }
 
+    /// Commits the offsets that the group does not have. Returns `None` if the request continues in a further step.
     pub(super) fn restore_offsets(
         &mut self,
         context: &mut Context<'_>,
         step: &mut Step,
         mut request: OffsetCommitRequest<'static>,
-    ) -> Reply {
+    ) -> Option<Reply> {
         let id = &*request.group_id;
         let mut is_unstable = false;
         for OffsetCommitRequestTopic { name, partitions, .. } in &mut request.topics {
@@ -97,10 +146,25 @@ impl GroupCoordinator {
             Some(_) => Ok(()),
             None => self.create_simple_group(id, -1, true),
         };
-        match checked {
-            Ok(()) => self.store_commit(context, step, &request),
-            Err(error) => error.into(),
+        if let Err(error) = checked {
+            return Some(error.into());
         }
+        // A backup can hold any number of offsets. Each further step skips those that are stored by then.
+        let mut part = request.clone();
+        let mut bytes = 0;
+        for OffsetCommitRequestTopic { name, partitions, .. } in &mut part.topics {
+            partitions.retain(|partition| {
+                let fits = bytes < INCREMENTAL_STEP_BYTES;
+                bytes += record_bytes(id, name, partition.committed_metadata.as_deref().map_or(0, str::len));
+                fits
+            });
+        }
+        let reply = self.store_commit(context, step, &part);
+        if part == request || step.records.is_empty() {
+            return Some(reply);
+        }
+        step.continuation = Some(GroupRequest::RestoreOffsets(request));
+        None
     }
 
     /// Stores the offsets of a commit that the group has accepted.
@@ -110,24 +174,21 @@ impl GroupCoordinator {
         step: &mut Step,
         request: &OffsetCommitRequest<'static>,
     ) -> Reply {
-        let id = &*request.group_id;
         let expire_timestamp =
             (request.retention_time_ms >= 0).then(|| context.wall_clock_ms.saturating_add(request.retention_time_ms));
+        let mut plan = self.empty_plan(context, &request.group_id);
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let topic_id = current_topic_id(context.topics, &topic.name, topic.topic_id);
-            let partitions = topic.partitions.iter().map(|requested| {
-                let committed = topic_id.map(|topic_id| CommittedOffset {
-                    topic_id: Some(topic_id),
-                    offset: requested.committed_offset,
-                    leader_epoch: requested.committed_leader_epoch,
-                    metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
-                    commit_timestamp: context.wall_clock_ms,
-                    expire_timestamp,
+            let partitions = topic.partitions.iter().map(|element| {
+                let requested = topic_id.map(|topic_id| RequestedOffset {
+                    topic_id,
+                    offset: element.committed_offset,
+                    leader_epoch: element.committed_leader_epoch,
+                    metadata: element.committed_metadata.as_deref().unwrap_or_default(),
                 });
-                let to = (context.max_record_bytes, &mut *step);
-                let error = self.commit_one(id, &topic.name, requested.partition_index, committed, None, to);
-                OffsetCommitResponsePartition { partition_index: requested.partition_index, error_code: error.code() }
+                let error_code = plan.add(&topic.name, element.partition_index, requested);
+                OffsetCommitResponsePartition { partition_index: element.partition_index, error_code }
             });
             topics.push(OffsetCommitResponseTopic {
                 partitions: partitions.collect(),
@@ -135,8 +196,54 @@ impl GroupCoordinator {
                 topic_id: topic.topic_id,
             });
         }
-        self.remove_if_unused(id);
-        GroupReply::Commit(OffsetCommitResponse { topics, ..Default::default() }).into()
+        let stored = self.store_plan(context, step, &plan, expire_timestamp);
+        self.remove_if_unused(&request.group_id);
+        let response = OffsetCommitResponse { topics, ..Default::default() };
+        stored.map_or_else(Reply::Rejected, |()| GroupReply::Commit(response).into())
+    }
+
+    fn empty_plan<'r>(&self, context: &Context<'_>, group: &'r str) -> CommitPlan<'r> {
+        CommitPlan {
+            group,
+            max_metadata_len: self.config.max_metadata_len,
+            max_record_bytes: context.max_record_bytes,
+            offsets: BTreeMap::new(),
+            replaced: Vec::new(),
+        }
+    }
+
+    /// Stores all offsets of `plan` or none. They belong to the transaction of `step.producer`, if that is set.
+    fn store_plan(
+        &mut self,
+        context: &Context<'_>,
+        step: &mut Step,
+        plan: &CommitPlan<'_>,
+        expire_timestamp: Option<i64>,
+    ) -> Result<(), ErrorCode> {
+        let sizes = || plan.iter().map(|(topic, partition, requested)| (topic, partition, requested.metadata.len()));
+        let mut bytes: usize = sizes().map(|(topic, _, len)| record_bytes(plan.group, topic, len)).sum();
+        if planted!(UnboundedOffsetCommit) {
+            bytes = 0;
+        }
+        if bytes > context.max_step_bytes() {
+            return Err(ErrorCode::InvalidCommitOffsetSize);
+        }
+        let producer = step.producer;
+        if self.offsets.growth(plan.group, sizes(), producer.is_some()) > context.memory_left {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
+        }
+        for (topic, partition, requested) in plan.replaced.iter().copied().chain(plan.iter()) {
+            let committed = CommittedOffset {
+                topic_id: Some(requested.topic_id),
+                offset: requested.offset,
+                leader_epoch: requested.leader_epoch,
+                metadata: requested.metadata.to_owned(),
+                commit_timestamp: context.wall_clock_ms,
+                expire_timestamp,
+            };
+            self.offsets.commit(plan.group, topic, partition, committed, producer, step);
+        }
+        Ok(())
     }
 
     /// Creates a group without members for a client that commits offsets without joining (negative generation).
@@ -154,31 +261,6 @@ impl GroupCoordinator {
             _ if supports_group_not_found => Err(ErrorCode::GroupIdNotFound),
             _ => Err(ErrorCode::IllegalGeneration),
         }
-    }
-
-    fn commit_one(
-        &mut self,
-        id: &str,
-        topic: &str,
-        partition: i32,
-        committed: Result<CommittedOffset, ErrorCode>,
-        producer: Option<Producer>,
-        (max_record_bytes, step): (usize, &mut Step),
-    ) -> ErrorCode {
-        let committed = match committed {
-            Ok(committed) => committed,
-            Err(error) => return error,
-        };
-        // Kafka counts UTF-16 code units, although the config's name says bytes.
-        let max_len = self.config.max_metadata_len;
-        if committed.metadata.len() > max_len && committed.metadata.encode_utf16().count() > max_len {
-            return ErrorCode::OffsetMetadataTooLarge;
-        }
-        if committed.metadata.len() + id.len() + topic.len() + RECORD_OVERHEAD_BYTES > max_record_bytes {
-            return ErrorCode::InvalidCommitOffsetSize;
-        }
-        self.offsets.commit(id, topic, partition, committed, producer, step);
-        ErrorCode::None
     }
 
     pub(super) fn commit_in_transaction(
@@ -213,26 +295,20 @@ impl GroupCoordinator {
         if let Err(error) = checked {
             return error.into();
         }
-        let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
-        step.producer = Some(producer);
+        step.producer = Some(Producer { id: request.producer_id, epoch: request.producer_epoch });
+        let mut plan = self.empty_plan(context, id);
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let topic_id = current_topic_id(context.topics, &topic.name, topic.topic_id);
-            let partitions = topic.partitions.iter().map(|requested| {
-                let committed = topic_id.map(|topic_id| CommittedOffset {
-                    topic_id: Some(topic_id),
-                    offset: requested.committed_offset,
-                    leader_epoch: requested.committed_leader_epoch,
-                    metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
-                    commit_timestamp: context.wall_clock_ms,
-                    expire_timestamp: None,
+            let partitions = topic.partitions.iter().map(|element| {
+                let requested = topic_id.map(|topic_id| RequestedOffset {
+                    topic_id,
+                    offset: element.committed_offset,
+                    leader_epoch: element.committed_leader_epoch,
+                    metadata: element.committed_metadata.as_deref().unwrap_or_default(),
                 });
-                let to = (context.max_record_bytes, &mut *step);
-                let error = self.commit_one(id, &topic.name, requested.partition_index, committed, Some(producer), to);
-                TxnOffsetCommitResponsePartition {
-                    partition_index: requested.partition_index,
-                    error_code: error.code(),
-                }
+                let error_code = plan.add(&topic.name, element.partition_index, requested);
+                TxnOffsetCommitResponsePartition { partition_index: element.partition_index, error_code }
             });
             topics.push(TxnOffsetCommitResponseTopic {
                 partitions: partitions.collect(),
@@ -240,8 +316,10 @@ impl GroupCoordinator {
                 topic_id: topic.topic_id,
             });
         }
+        let stored = self.store_plan(context, step, &plan, None);
         self.remove_if_unused(id);
-        GroupReply::CommitInTransaction(TxnOffsetCommitResponse { topics, ..Default::default() }).into()
+        let response = TxnOffsetCommitResponse { topics, ..Default::default() };
+        stored.map_or_else(Reply::Rejected, |()| GroupReply::CommitInTransaction(response).into())
     }
 
     pub(super) fn fetch(
@@ -317,6 +395,7 @@ impl GroupCoordinator {
                 },
             }
         };
+        *bytes_left = bytes_left.checked_sub(size_of::<OffsetFetchResponseTopics<'_>>() + topic.len())?;
         let partitions = partitions.map(partition).map(|entry| {
             *bytes_left =
                 bytes_left.checked_sub(size_of_val(&entry) + entry.metadata.as_deref().map_or(0, str::len))?;
@@ -326,7 +405,8 @@ impl GroupCoordinator {
         Some(OffsetFetchResponseTopics { name: topic.to_owned().into(), topic_id, partitions })
     }
 
-    pub(super) fn delete_offsets(&mut self, step: &mut Step, request: &OffsetDeleteRequest<'static>) -> Reply {
+    /// Handles OffsetDelete. Returns `None` if the step is full, and the request must be repeated.
+    pub(super) fn delete_offsets(&mut self, step: &mut Step, request: &OffsetDeleteRequest<'static>) -> Option<Reply> {
         let id = &*request.group_id;
         let checked = match self.groups.get(id) {
             _ if id.is_empty() => Err(ErrorCode::InvalidGroupId),
@@ -335,30 +415,64 @@ impl GroupCoordinator {
             Some(Group::Share(_)) | None => Err(ErrorCode::GroupIdNotFound),
         };
         if let Err(error) = checked {
-            return error.into();
+            return Some(error.into());
         }
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let is_subscribed = self.groups[id].is_subscribed_to(&topic.name);
             let partitions = topic.partitions.iter().map(|requested| {
                 let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
-                if !is_subscribed {
+                if !is_subscribed && !step.is_full() {
                     self.offsets.remove(id, &topic.name, requested.partition_index, step);
                 }
                 OffsetDeleteResponsePartition { partition_index: requested.partition_index, error_code: error.code() }
             });
             topics.push(OffsetDeleteResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
         }
-        self.remove_if_unused(id);
         self.remove_baselines(step, id, &request.topics.iter().map(|topic| &*topic.name).collect());
-        GroupReply::DeleteOffsets(OffsetDeleteResponse { topics, ..Default::default() }).into()
+        if step.is_full() {
+            return None;
+        }
+        self.remove_if_unused(id);
+        if !self.groups.contains_key(id) {
+            self.baselines.remove_if(id, step, |_| true);
+        }
+        Some(GroupReply::DeleteOffsets(OffsetDeleteResponse { topics, ..Default::default() }).into())
     }
 
-    /// Deletes offsets whose retention has passed, then deletes groups that have neither members nor offsets.
-    pub(super) fn expire_offsets(&mut self, context: &mut Context<'_>, step: &mut Step) {
-        let (groups, now_ms, retention_ms) = (&self.groups, context.wall_clock_ms, self.config.retention_ms);
-        let is_expired = |group: &str, topic: &str, committed: &CommittedOffset| {
-            let start = match groups.get(group) {
+    /// Continues the scan for expired offsets, groups and baselines. Returns true if it has more groups to check.
+    pub(super) fn continue_expiry(&mut self, context: &mut Context<'_>, step: &mut Step) -> bool {
+        let mut visits = 0;
+        let mut from = self.expiry_cursor.take().map_or(Bound::Unbounded, Bound::Included);
+        while let Some(id) = self.first_group(from.as_ref().map(String::as_str)) {
+            let has_time = visits < SNAPSHOT_STEP_ITEMS;
+            if has_time {
+                visits += 1 + self.expire_group(context, step, &id);
+            }
+            if !has_time || step.is_full() {
+                self.expiry_cursor = Some(id);
+                return true;
+            }
+            from = Bound::Excluded(id);
+        }
+        false
+    }
+
+    /// Returns the first id within `from` that has a group, offsets or baselines.
+    fn first_group(&self, from: Bound<&str>) -> Option<String> {
+        let group = self.groups.range::<str, _>((from, Bound::Unbounded)).next().map(|(id, _)| id.as_str());
+        let ids = [group, self.offsets.first_group(from), self.baselines.first_group(from)];
+        ids.into_iter().flatten().min().map(str::to_owned)
+    }
+
+    /// Deletes the group's offsets and baselines whose retention has passed, and then the group if it has neither
+    /// members nor offsets. Stops when `step` is full. Returns the number of offsets and topics that it has looked at.
+    fn expire_group(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) -> usize {
+        let group = self.groups.get(id);
+        let now_ms = context.wall_clock_ms;
+        let retention_ms = self.config.retention_ms;
+        let is_expired = |topic: &str, committed: &CommittedOffset| {
+            let start = match group {
                 Some(group) if group.is_subscribed_to(topic) => None,
                 Some(group) => group.retention_start(committed.commit_timestamp),
                 None => Some(committed.commit_timestamp),
@@ -368,13 +482,11 @@ impl GroupCoordinator {
                 None => start.is_some_and(|start| now_ms.saturating_sub(start) >= retention_ms),
             }
         };
-        self.offsets.expire(is_expired, step);
+        let visits = self.offsets.expire(id, is_expired, step);
         // This includes groups that never had offsets. Share groups are kept.
-        let has_no_offsets =
-            |id: &String, group: &Group| !matches!(group, Group::Share(_)) && !self.offsets.has_any(id);
-        let without_offsets = self.groups.iter().filter(|(id, group)| has_no_offsets(id, group));
-        let without_offsets: Vec<String> = without_offsets.map(|(id, _)| id.clone()).collect();
-        without_offsets.iter().for_each(|id| self.delete_if_empty(context, step, id));
-        self.expire_baselines(context, step);
+        if !matches!(group, Some(Group::Share(_))) && !self.offsets.has_any(id) {
+            self.delete_if_empty(context, step, id);
+        }
+        visits + self.expire_baselines(context, step, id)
     }
 }

@@ -30,6 +30,7 @@ impl GroupRequest {
             | GroupRequest::Describe(_)
             | GroupRequest::List { .. }
             | GroupRequest::Positions(_)
+            | GroupRequest::Measure(_)
             | GroupRequest::ConsumerDescribe(_)
             | GroupRequest::Share(ShareGroupRequest::Describe(_) | ShareGroupRequest::Partitions(_)) => {
                 WriteScope::ReadOnly
@@ -40,11 +41,13 @@ impl GroupRequest {
             GroupRequest::Leave(request) => WriteScope::Group(&request.group_id),
             GroupRequest::ConsumerHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => WriteScope::Group(&request.group_id),
+            GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => WriteScope::Group(group),
             GroupRequest::Commit { .. }
             | GroupRequest::RestoreOffsets(_)
             | GroupRequest::CommitInTransaction { .. }
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::Delete(_)
+            | GroupRequest::ContinueDelete { .. }
             | GroupRequest::SetBaselines(_)
             | GroupRequest::Share(_) => WriteScope::Unrestricted,
         }
@@ -74,9 +77,15 @@ impl GroupCoordinator {
     ) -> Step {
         let step = match request.write_scope() {
             WriteScope::ReadOnly => return self.dispatch(context, ticket, request),
+            // A classic heartbeat never writes a record.
+            WriteScope::Group(_) if matches!(request, GroupRequest::Heartbeat(_)) => {
+                return self.dispatch(context, ticket, request);
+            }
             WriteScope::Group(id) => {
                 let id = id.to_owned();
-                self.try_without_records(context, &id, |groups, context| groups.dispatch(context, ticket, request))
+                self.try_without_records(context, &id, |groups, context| {
+                    groups.handle_within_memory(context, ticket, request)
+                })
             }
             WriteScope::Unrestricted => None,
         };

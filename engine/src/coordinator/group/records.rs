@@ -49,6 +49,14 @@ pub(crate) enum Change<M, C, S> {
 /// Estimated size of the fixed-length part of a member record, in bytes.
 pub(super) const MEMBER_BYTES: usize = 100;
 
+/// Returns the size in bytes of a member's three records without their contents, and thus of their tombstones.
+///
+/// This is also charged as memory, so that the records which a new assignment writes for all members stay small
+/// compared with the memory limit.
+pub(super) fn member_keys_bytes(group: &str, member: &str) -> usize {
+    3 * (group.len() + member.len() + 50)
+}
+
 /// The panic message used if a group record cannot be encoded. Encoding fails only if a string is too long for its
 /// length field. That cannot happen, because the strings come from requests, which have the same length limit.
 pub(super) const STRINGS_FIT: &str = "group strings came from requests, so they fit in a record";

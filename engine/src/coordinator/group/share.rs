@@ -16,12 +16,17 @@ pub(crate) mod records;
 pub mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::assignor::Assignment;
 use super::consumer::GroupError;
 use super::interval::AssignmentTimer;
+use super::memory::assignment_memory;
+use super::records::member_keys_bytes;
+use super::subscriptions::{SUBSCRIPTION_BYTES, SubscribedTopics, TopicNames};
 use super::{Client, GroupContext};
 use crate::coordinator::Topics;
+use crate::memory::heap::{named_bytes, optional_bytes, release_if_empty};
 use crate::protocol::messages::share_group_describe::{
     Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
 };
@@ -55,7 +60,7 @@ pub(crate) struct MemberMetadata {
     /// The member's client id and host.
     pub client: Client,
     /// The names of the subscribed topics.
-    pub subscribed: BTreeSet<String>,
+    pub subscribed: Arc<TopicNames>,
 }
 
 /// A share group member's current epoch and partitions.
@@ -76,6 +81,7 @@ pub(crate) struct ShareGroup {
     epoch: i32,
     hash: i64,
     members: BTreeMap<String, Member>,
+    subscribed: SubscribedTopics,
     assignment_epoch: i32,
     assignment_timer: AssignmentTimer,
     targets: BTreeMap<String, Assignment>,
@@ -128,7 +134,7 @@ impl ShareGroup {
 
     /// Returns true if any member subscribes to `topic`.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
-        self.members.values().any(|member| member.metadata.subscribed.contains(topic))
+        self.subscribed.contains(topic)
     }
 
     /// Starts the members' session timers after log replay.
@@ -144,21 +150,41 @@ impl ShareGroup {
         own.unwrap_or(cx.config.share.session_timeout_ms)
     }
 
-    /// Returns the union of the members' subscriptions.
-    pub(crate) fn subscribed(&self) -> BTreeSet<&str> {
-        self.members.values().flat_map(|member| &member.metadata.subscribed).map(String::as_str).collect()
+    /// Returns the union of the members' subscriptions, in order.
+    pub(crate) fn subscribed(&self) -> impl Iterator<Item = &str> {
+        self.subscribed.iter()
+    }
+
+    /// Frees the group's empty maps, and returns an upper limit on its memory use in bytes, excluding the group id.
+    pub(super) fn measure(&mut self) -> usize {
+        release_if_empty(&mut self.members);
+        release_if_empty(&mut self.targets);
+        let member_bytes = |Member { metadata, current, .. }: &Member| {
+            optional_bytes(&metadata.rack_id)
+                + metadata.client.memory_bytes()
+                + metadata.subscribed.memory_bytes()
+                + metadata.subscribed.len() * SUBSCRIPTION_BYTES
+                + assignment_memory(&current.assigned)
+        };
+        named_bytes(&self.members, member_bytes)
+            + self.members.keys().map(|id| member_keys_bytes(&self.id, id)).sum::<usize>()
+            + self.subscribed.memory_bytes()
+            + named_bytes(&self.targets, assignment_memory)
+            + self.partitions.as_mut().map_or(0, StatePartitions::measure)
     }
 
     fn compute_hash(&self, topics: &Topics) -> i64 {
-        super::consumer::topics_hash(self.subscribed().into_iter(), topics)
+        super::consumer::topics_hash(self.subscribed(), topics)
     }
 
     /// Notifies the group that the cluster's topics have changed. The group stops tracking the partitions of deleted
-    /// topics immediately. Other changes take effect with the next heartbeat.
+    /// topics immediately, unless the step is full. Other changes take effect with the next heartbeat.
     pub(crate) fn topics_changed(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.topics_changed = true;
         let topics = cx.context.topics;
-        if let Some(left) = self.partitions.as_ref().and_then(|known| known.without_missing(topics)) {
+        if let Some(left) =
+            self.partitions.as_ref().filter(|_| !cx.step.is_full()).and_then(|it| it.without_missing(topics))
+        {
             self.change(cx, Change::Specific(ShareChange::Partitions(left)));
         }
     }
@@ -186,6 +212,11 @@ impl ShareGroup {
         let before = self.members.get(id).cloned().unwrap_or_default();
         let after = updated(&before.metadata, request, client);
         let subscription_changed = is_new || after.subscribed != before.metadata.subscribed;
+        if subscription_changed {
+            let all: usize = self.members.values().map(|member| member.metadata.subscribed.len()).sum();
+            let subscriptions = all - before.metadata.subscribed.len() + after.subscribed.len();
+            self.subscribed.check_limits(&[&*after.subscribed], subscriptions)?;
+        }
         let awaits = !is_new && self.awaits_assignment(cx.context.topics);
         if is_new || after != before.metadata {
             self.change(cx, Change::Member(id.to_owned(), after));
@@ -260,7 +291,7 @@ impl ShareGroup {
         for (topic, partitions) in self.targets.values().flatten() {
             assigned.entry(*topic).or_default().extend(partitions);
         }
-        known.assignable(&self.subscribed(), topics) != assigned
+        known.assignable(&self.subscribed, topics) != assigned
     }
 
     /// Bumps the group epoch if the metadata of the subscribed topics has changed, or if the caller forces it with
@@ -286,16 +317,12 @@ impl ShareGroup {
     }
 
     fn assign(&mut self, cx: &mut GroupContext<'_, '_>) {
-        let readable = |names: &BTreeSet<&str>| match &self.partitions {
-            Some(known) => known.assignable(names, cx.context.topics),
-            None => Assignment::new(),
-        };
-        let wanted = self.members.iter().map(|(id, member)| {
-            let names = member.metadata.subscribed.iter().map(String::as_str).collect();
-            (id.clone(), readable(&names))
+        let topics = cx.context.topics;
+        let assignable = self.partitions.as_ref().map(|it| it.assignable(&self.subscribed, topics)).unwrap_or_default();
+        let subscribers = self.members.iter().map(|(id, member)| {
+            (id.as_str(), member.metadata.subscribed.iter().filter_map(|name| Some(topics.get(name)?.id)))
         });
-        let wanted: BTreeMap<String, Assignment> = wanted.collect();
-        let targets = assignor::assign(&wanted, &self.targets);
+        let targets = assignor::assign(subscribers, &assignable, &self.targets);
         for (id, target) in targets {
             if self.targets.get(&id) != Some(&target) {
                 self.change(cx, Change::Target(id, target));
@@ -327,6 +354,7 @@ impl ShareGroup {
             return Err(unknown_member(id, &self.id));
         }
         self.remove(cx, id);
+        self.update_epoch(cx, true);
         let member_id = Some(id.to_owned().into());
         Ok(ShareGroupHeartbeatResponse { member_id, member_epoch: LEAVE_EPOCH, ..Default::default() })
     }
@@ -335,19 +363,24 @@ impl ShareGroup {
         self.change(cx, Change::CurrentTombstone(id.to_owned()));
         self.change(cx, Change::TargetTombstone(id.to_owned()));
         self.change(cx, Change::MemberTombstone(id.to_owned()));
-        let hash = self.compute_hash(cx.context.topics);
-        self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
     }
 
-    /// Removes members whose session has expired.
+    /// Removes members whose session has expired, until the step is full.
     pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) {
         let now_ms = cx.context.now_ms;
         let is_expired = |member: &Member| member.session_deadline.is_some_and(|deadline| deadline <= now_ms);
         let expired: Vec<String> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        let members = self.members.len();
         for id in expired {
+            if cx.step.is_full() {
+                break;
+            }
             tracing::info!(group = self.id, member = id, "session timed out; removing the member from the share group");
             self.remove(cx, &id);
+        }
+        if self.members.len() < members {
+            self.update_epoch(cx, true);
         }
     }
 
@@ -376,7 +409,7 @@ impl ShareGroup {
             member_epoch: member.current.epoch,
             client_id: member.metadata.client.id.clone().into(),
             client_host: member.metadata.client.host.clone().into(),
-            subscribed_topic_names: member.metadata.subscribed.iter().map(|name| name.clone().into()).collect(),
+            subscribed_topic_names: member.metadata.subscribed.iter().map(|name| name.to_owned().into()).collect(),
             assignment: described(&member.current.assigned),
         };
         DescribedGroup {
@@ -418,7 +451,7 @@ pub(crate) fn check_heartbeat(request: &ShareGroupHeartbeatRequest<'_>) -> Resul
 fn updated(before: &MemberMetadata, request: &ShareGroupHeartbeatRequest<'_>, client: &Client) -> MemberMetadata {
     let rack_id = request.rack_id.as_deref().map(str::to_owned).or_else(|| before.rack_id.clone());
     let subscribed = match &request.subscribed_topic_names {
-        Some(names) => names.iter().map(|name| name.to_string()).collect(),
+        Some(names) => Arc::new(names.iter().map(|name| &**name).collect()),
         None => before.subscribed.clone(),
     };
     MemberMetadata { rack_id, client: client.clone(), subscribed }
@@ -443,8 +476,15 @@ impl ShareGroup {
             Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
             // The coordinator removes the group itself.
             Change::GroupTombstone => {}
-            Change::Member(id, metadata) => self.members.entry(id).or_default().metadata = metadata,
-            Change::MemberTombstone(id) => drop(self.members.remove(&id)),
+            Change::Member(id, metadata) => {
+                let member = self.members.entry(id).or_default();
+                self.subscribed.replace(&member.metadata.subscribed, &metadata.subscribed);
+                member.metadata = metadata;
+            }
+            Change::MemberTombstone(id) => {
+                let Some(member) = self.members.remove(&id) else { return };
+                self.subscribed.replace(&member.metadata.subscribed, &TopicNames::default());
+            }
             Change::TargetEpoch(epoch) => self.assignment_epoch = epoch,
             Change::TargetEpochTombstone => self.assignment_epoch = 0,
             Change::Target(id, target) => drop(self.targets.insert(id, target)),

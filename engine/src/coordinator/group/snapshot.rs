@@ -21,12 +21,21 @@ pub(super) enum SnapshotCursor {
     /// No group has been written to the snapshot yet.
     #[default]
     Start,
-    /// Only part of a group has been written to the snapshot. Holds the group id and the id of the last member written.
-    Member(String, String),
+    /// Only part of the group with this id has been written to the snapshot.
+    Within(String, GroupPart),
     /// The snapshot has written all groups up to and including the one with this id.
     Group(String),
     /// All groups have been written to the snapshot.
     Done,
+}
+
+/// The records of a group that a snapshot writes next. Each variant holds the last key written, if there is one.
+#[derive(Debug, Clone)]
+pub(super) enum GroupPart {
+    Baselines(Option<String>),
+    Regexes(Option<String>),
+    /// The group's own records, and then those of its members.
+    Members(Option<String>),
 }
 
 /// Returns the ids of the group members that a snapshot still has to write: those that sort after `after`, or all if it
@@ -39,6 +48,10 @@ pub(super) fn ids_after<'a, M, T>(
     let from = || (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
     let members = members.range::<str, _>(from()).map(|(id, _)| id.as_str());
     members.chain(targets.range::<str, _>(from()).map(|(id, _)| id.as_str())).collect()
+}
+
+fn bound_after(last: &Option<String>) -> Bound<&str> {
+    last.as_deref().map_or(Bound::Unbounded, Bound::Excluded)
 }
 
 impl GroupCoordinator {
@@ -57,7 +70,7 @@ impl GroupCoordinator {
     pub(super) fn continue_snapshot(&mut self, context: &Context<'_>, step: &mut Step) {
         if !self.snapshots.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();
-            if !self.snapshots.begin(groups + self.offsets.size_bytes() + self.baselines.bytes() as u64) {
+            if !self.snapshots.begin(groups + self.offsets.size_bytes() + self.baselines.record_bytes() as u64) {
                 return;
             }
             self.snapshot_cursor = SnapshotCursor::Start;
@@ -74,32 +87,49 @@ impl GroupCoordinator {
 
     fn write_groups(&mut self, now_ms: i64, chunk: &mut SnapshotChunk, step: &mut Step) {
         while !chunk.is_full() {
-            let (from, after) = match &self.snapshot_cursor {
-                SnapshotCursor::Start => (Bound::Unbounded, None),
-                SnapshotCursor::Member(group, member) => (Bound::Included(group.as_str()), Some((group, member))),
-                SnapshotCursor::Group(group) => (Bound::Excluded(group.as_str()), None),
+            let from = match &self.snapshot_cursor {
+                SnapshotCursor::Start => Bound::Unbounded,
+                SnapshotCursor::Within(group, _) => Bound::Included(group.as_str()),
+                SnapshotCursor::Group(group) => Bound::Excluded(group.as_str()),
                 SnapshotCursor::Done => return,
             };
             let Some((id, group)) = self.groups.range::<str, _>((from, Bound::Unbounded)).next() else {
                 self.snapshot_cursor = SnapshotCursor::Done;
                 return;
             };
-            // If the group was deleted since the last chunk, its tombstones are already in the log.
-            let after = after.filter(|(of, _)| *of == id).map(|(_, member)| member.as_str());
+            let part = match &self.snapshot_cursor {
+                SnapshotCursor::Within(of, part) if of == id => part.clone(),
+                // If the group was deleted since the last chunk, its tombstones are already in the log.
+                _ => GroupPart::Baselines(None),
+            };
             chunk.count_visit();
-            if after.is_none() {
-                self.baselines.records(id).for_each(|record| chunk.push(step, record));
-            }
-            let last = match group {
-                Group::Classic(group) => {
+            let mut push_next = |(key, record): (&str, Record)| {
+                chunk.push(step, record);
+                Some(key.to_owned())
+            };
+            let next = match (&part, group) {
+                (GroupPart::Baselines(last), _) => {
+                    let written = self.baselines.first_record(id, bound_after(last)).map(&mut push_next);
+                    Some(written.map_or(GroupPart::Regexes(None), GroupPart::Baselines))
+                }
+                (GroupPart::Regexes(last), Group::Consumer(group)) => {
+                    let written = group.first_regex_record(bound_after(last), now_ms).map(&mut push_next);
+                    Some(written.map_or(GroupPart::Members(None), GroupPart::Regexes))
+                }
+                (GroupPart::Regexes(_), _) => Some(GroupPart::Members(None)),
+                (GroupPart::Members(_), Group::Classic(group)) => {
                     group.record().into_iter().for_each(|record| chunk.push(step, record));
                     None
                 }
-                Group::Consumer(group) => group.write_snapshot(after, now_ms, chunk, step),
-                Group::Share(group) => group.write_snapshot(after, chunk, step),
+                (GroupPart::Members(last), Group::Consumer(group)) => {
+                    group.write_snapshot(last.as_deref(), chunk, step).map(|last| GroupPart::Members(Some(last)))
+                }
+                (GroupPart::Members(last), Group::Share(group)) => {
+                    group.write_snapshot(last.as_deref(), chunk, step).map(|last| GroupPart::Members(Some(last)))
+                }
             };
-            self.snapshot_cursor = match last {
-                Some(member) => SnapshotCursor::Member(id.clone(), member),
+            self.snapshot_cursor = match next {
+                Some(part) => SnapshotCursor::Within(id.clone(), part),
                 None => SnapshotCursor::Group(id.clone()),
             };
         }

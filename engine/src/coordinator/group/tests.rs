@@ -2,8 +2,8 @@
 //! after log replay.
 
 use super::*;
-use crate::coordinator::{Record, TopicInfo, Topics};
-use crate::limits::NAMED_OFFSETS_BYTES;
+use crate::coordinator::{Producer, Record, TopicInfo, Topics};
+use crate::limits::INCREMENTAL_STEP_BYTES;
 use crate::protocol::Uuid;
 use crate::protocol::messages::join_group::JoinGroupRequestProtocol;
 use crate::protocol::messages::leave_group::MemberIdentity;
@@ -13,11 +13,15 @@ use crate::protocol::messages::sync_group::SyncGroupRequestAssignment;
 
 mod classic;
 mod consumer;
+mod limits;
 mod share;
 mod snapshot;
 
 /// Large enough that no test triggers a snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
+
+/// The size limit of an OffsetFetch response.
+const MAX_FETCH_BYTES: usize = 64 << 20;
 
 /// A group coordinator with an in-memory log and a manual clock.
 pub(in crate::coordinator::group) struct Harness {
@@ -34,6 +38,8 @@ pub(in crate::coordinator::group) struct Harness {
     pub(in crate::coordinator::group) memory_left: usize,
     pub(in crate::coordinator::group) reserved_memory: usize,
     replies: BTreeMap<Ticket, Reply>,
+    /// The most bytes of records that one step has produced.
+    largest_step_bytes: usize,
 }
 
 impl Harness {
@@ -57,6 +63,7 @@ impl Harness {
             memory_left: usize::MAX,
             reserved_memory: 0,
             replies: BTreeMap::new(),
+            largest_step_bytes: 0,
         };
         harness.step(|coordinator, context| {
             coordinator.on_loaded(context);
@@ -84,9 +91,21 @@ impl Harness {
             random: &mut random,
         };
         let step = act(&mut self.coordinator, &mut context);
+        self.largest_step_bytes = self.largest_step_bytes.max(step.records.iter().map(Record::size_bytes).sum());
         self.log.extend(step.records.into_iter().map(|record| (step.producer, record)));
         for (ticket, reply) in step.replies {
             assert!(self.replies.insert(ticket, reply).is_none(), "each ticket gets only one reply");
+        }
+    }
+
+    fn topics_changed(&mut self, removed: Option<&[(String, Uuid)]>) {
+        let mut is_full = true;
+        while is_full {
+            self.step(|coordinator, context| {
+                let step = coordinator.topics_changed(context, removed);
+                is_full = step.is_full();
+                step
+            });
         }
     }
 
@@ -100,7 +119,14 @@ impl Harness {
         }
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        self.step(|coordinator, context| coordinator.handle(context, ticket, request));
+        let mut next = Some(request);
+        while let Some(request) = next.take() {
+            self.step(|coordinator, context| {
+                let mut step = coordinator.handle(context, ticket, request);
+                next = step.continuation.take();
+                step
+            });
+        }
         ticket
     }
 
@@ -119,7 +145,11 @@ impl Harness {
         let end = self.now_ms + ms;
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= end) {
             self.now_ms = self.now_ms.max(next);
+            let records = self.log.len();
             self.step(GroupCoordinator::tick);
+            if self.log[records..].iter().map(|(_, it)| it.size_bytes()).sum::<usize>() >= INCREMENTAL_STEP_BYTES {
+                continue;
+            }
             let after = self.coordinator.next_deadline();
             assert!(after.is_none_or(|after| after > self.now_ms), "a tick clears all expired deadlines");
         }
@@ -173,7 +203,7 @@ impl Harness {
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
-        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: NAMED_OFFSETS_BYTES }) {
+        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: MAX_FETCH_BYTES }) {
             Reply::Group(GroupReply::Fetch(response, _)) => {
                 let partition = &response.topics[0].partitions[0];
                 (partition.committed_offset, error(partition.error_code))
@@ -192,7 +222,7 @@ impl Harness {
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
-        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: NAMED_OFFSETS_BYTES }) {
+        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: MAX_FETCH_BYTES }) {
             Reply::Group(GroupReply::Fetch(response, _)) => {
                 assert_eq!(response.topics[0].partitions.len(), times);
                 ErrorCode::None

@@ -11,10 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use super::state::ShareState;
+use super::state::{Batch, ShareState};
 use super::{ShareConfig, ShareCoordinator, SharePartitionKey};
 use crate::coordinator::{Context, Step};
-use crate::limits::SHARE_STATE_BATCHES;
+use crate::limits::INCREMENTAL_STEP_BYTES;
 use crate::protocol::data::ShareSnapshotKey;
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, RecordData};
@@ -108,11 +108,12 @@ impl ShareCoordinator {
         let oldest_ms = context.wall_clock_ms.saturating_sub_unsigned(self.config.cold_snapshot_ms);
         let is_cold = |(_, state): &(&SharePartitionKey, &ShareState)| state.written_ms <= oldest_ms;
         let mut cold = self.states.iter().filter(is_cold);
-        let (mut taken, mut batches) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         for (key, state) in &mut cold {
             taken.push((key.clone(), state.clone()));
-            batches += 1 + state.batches.len();
-            if batches > SHARE_STATE_BATCHES {
+            bytes += size_of::<ShareState>() + key.group.len() + state.batches.len() * size_of::<Batch>();
+            if bytes > INCREMENTAL_STEP_BYTES {
                 break;
             }
         }

@@ -86,6 +86,7 @@ pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<
             _ => combined.push(batch),
         }
     }
+    combined.shrink_to_fit();
     combined
 }
 

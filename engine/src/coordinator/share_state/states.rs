@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::SharePartitionKey;
 use super::state::{Batch, ShareState};
-use crate::limits::SHARE_STATE_BYTES;
+use crate::memory::heap::{block_bytes, map_bytes, shared_bytes, tree_bytes};
 
 /// Share partition states by key, with their total size.
 #[derive(Debug, Default, PartialEq)]
@@ -15,14 +15,15 @@ pub(super) struct ShareStateMap {
     bytes: usize,
 }
 
+/// Returns the memory of a state's batches and of two copies of its group id. The pruner holds the second copy.
 fn bytes_of(key: &SharePartitionKey, state: &ShareState) -> usize {
-    SHARE_STATE_BYTES + key.group.len() + state.batches.len() * size_of::<Batch>()
+    2 * shared_bytes(key.group.len()) + block_bytes(state.batches.capacity() * size_of::<Batch>())
 }
 
 impl ShareStateMap {
-    /// Returns the estimated memory use of all states, in bytes.
+    /// Returns an upper limit on the memory use of all states and of their entries in the pruner, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + map_bytes(&self.all) + tree_bytes::<SharePartitionKey, i64>(self.all.len())
     }
 
     pub(super) fn get(&self, key: &SharePartitionKey) -> Option<&ShareState> {

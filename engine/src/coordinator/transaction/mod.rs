@@ -19,17 +19,20 @@ use std::sync::Arc;
 
 use super::snapshots::{SnapshotProgress, SnapshotScheduler};
 use super::{Context, Markers, Producer, Record, Reply, Step, Ticket};
-use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS, TRANSACTIONAL_ID_BYTES};
+use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
+use crate::memory::heap::entry_bytes;
 use crate::protocol::data::TransactionLogKey;
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, ErrorCode};
 use state::{LAST_EPOCH, NO_EPOCH, Partitions, RECORD_TYPE, State, Transaction, tombstone};
-use table::TransactionTable;
+use table::{TransactionTable, partitions_bytes};
 
 /// Interval between scans for expired transactional ids.
 const EXPIRY_INTERVAL_MS: u64 = 3_600_000;
+/// The most memory that a request adds besides its partitions, in bytes.
+const GROWTH_BYTES: usize = 64 << 10;
 /// Estimated memory of one producer id in a set, in bytes.
-const SUSPECT_ID_BYTES: usize = 24;
+const SUSPECT_ID_BYTES: usize = entry_bytes::<i64, ()>();
 
 /// The settings of the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,7 +124,7 @@ pub enum TransactionRequest {
 
 impl TransactionRequest {
     /// Returns the request's transactional id, or `None` for `List`.
-    fn id(&self) -> Option<&str> {
+    pub(super) fn id(&self) -> Option<&str> {
         match self {
             TransactionRequest::InitProducerId { transactional_id, .. }
             | TransactionRequest::AddPartitions { transactional_id, .. }
@@ -251,7 +254,10 @@ impl TransactionCoordinator {
         if request.id().is_some_and(|id| self.ids.get(id).is_none()) {
             context.exclude_reserved_memory();
         }
-        let max_growth = TRANSACTIONAL_ID_BYTES + 4 * context.max_record_bytes;
+        let max_growth = match &request {
+            TransactionRequest::AddPartitions { partitions, .. } => GROWTH_BYTES + 2 * partitions_bytes(partitions),
+            _ => GROWTH_BYTES,
+        };
         if context.has_space && context.memory_left >= max_growth {
             return self.dispatch(context, ticket, request);
         }
@@ -577,7 +583,7 @@ impl TransactionCoordinator {
 
     /// Runs the coordinator's timed work:
     /// - Resends the markers of commits and aborts that were unfinished when the log was loaded.
-    /// - Aborts transactions that have timed out.
+    /// - Aborts transactions that have timed out, until the step is full.
     /// - Expires idle transactional ids.
     /// - Starts or continues a snapshot of the coordinator's state, if one is due.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
@@ -601,6 +607,9 @@ impl TransactionCoordinator {
             }
         }
         while let Some((_, id)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now_ms).cloned() {
+            if step.is_full() {
+                break;
+            }
             self.abort_and_fence(&id, now_ms, &mut step);
         }
         if context.now_ms >= self.next_expiry_ms {

@@ -1,9 +1,10 @@
 //! The state of all transactional ids of one coordinator, in id order.
 //!
-//! Most ids are idle. Flink's exactly-once sink, for example, uses a new id for each subtask and checkpoint, and each id
-//! must be kept for `transactional.id.expiration.ms`. Idle ids are therefore packed into sorted blocks, as in a LevelDB
-//! table: an entry stores only the part of its id that differs from the previous id, and its numbers as varints. A
-//! lookup scans one block, and a change rewrites that block. Ids with a transaction in progress are ordinary values.
+//! Most ids are idle. Flink's exactly-once sink, for example, uses a new id for each subtask and checkpoint, and each
+//! id must be kept for `transactional.id.expiration.ms`. Idle ids are therefore packed into sorted blocks, as in a
+//! LevelDB table: an entry stores only the part of its id that differs from the previous id, and its numbers as
+//! varints. A lookup scans one block, and a change rewrites that block. Ids with a transaction in progress are ordinary
+//! values.
 //!
 //! Invariants:
 //! - An id is either packed or unpacked, never both. Packing loses no field.
@@ -15,7 +16,7 @@ use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use super::state::{Partitions, State, Transaction};
 use crate::coordinator::Producer;
-use crate::limits::TRANSACTIONAL_ID_BYTES;
+use crate::memory::heap::{block_bytes, entry_bytes, named_bytes, tree_bytes};
 
 /// A block that grows beyond this many bytes is split in half. Rewriting a block takes about a microsecond.
 const MAX_BLOCK_BYTES: usize = 1024;
@@ -24,6 +25,11 @@ const MIN_BLOCK_BYTES: usize = MAX_BLOCK_BYTES / 4;
 /// Memory of a block besides its key and entries, in bytes: a slot in a half-full tree node, and the allocator's
 /// rounding.
 const BLOCK_OVERHEAD_BYTES: usize = 160;
+
+/// Memory of the task that delivers a transaction's markers, in bytes, without the partitions.
+const DELIVERY_BYTES: usize = 600;
+/// Memory for delivering the marker of one partition, in bytes.
+const MARKER_BYTES: usize = 160;
 
 /// Maps transactional ids to their state.
 #[derive(Debug, Default)]
@@ -109,8 +115,19 @@ impl TransactionTable {
     }
 }
 
+/// Returns the memory of an id with a transaction in progress, including its deadline.
+///
+/// Ending a transaction must not fail for memory, so this already covers its markers. They hold two more copies of the
+/// id and one of the partitions.
 fn unpacked_bytes(id: &str, transaction: &Transaction) -> usize {
-    TRANSACTIONAL_ID_BYTES + 2 * transaction.size_bytes(id) as usize
+    let entries = entry_bytes::<String, Transaction>() + entry_bytes::<(i64, String), ()>();
+    entries + DELIVERY_BYTES + 4 * block_bytes(id.len()) + partitions_bytes(&transaction.partitions)
+}
+
+/// Returns the memory that is charged for the partitions of a transaction, in bytes.
+pub(super) fn partitions_bytes(partitions: &Partitions) -> usize {
+    let markers = partitions.values().map(|indexes| indexes.len() * MARKER_BYTES);
+    2 * named_bytes(partitions, |indexes| tree_bytes::<i32, ()>(indexes.len())) + markers.sum::<usize>()
 }
 
 /// Encodes a transaction that has no partitions.

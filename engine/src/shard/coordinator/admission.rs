@@ -15,6 +15,7 @@ use crate::io::TimedYieldBudget;
 use crate::io::local::Notify;
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
+use crate::memory::Class as Memory;
 
 /// FIFO queue of coordinator requests that all wait for the same condition, such as space in the journal.
 #[derive(Default)]
@@ -159,7 +160,8 @@ impl Coordinators {
                     if let Some(slot) = self.slots.borrow_mut().get_mut(&id)
                         && let SlotState::Active(machine) = &mut slot.state
                     {
-                        machine.store_resolved_regex(resolved);
+                        machine.store_resolved_regex(resolved, self.reserve.memory_left(Memory::Groups));
+                        self.reserve.resize(&mut slot.reservation, machine.memory_bytes());
                     }
                 }
             }
@@ -168,7 +170,9 @@ impl Coordinators {
 
     async fn resolve_regex(&self, mut lookup: RegexLookup) -> ResolvedRegex {
         let mut yield_budget = TimedYieldBudget::new(&self.context.io, PATTERN_TIME);
+        let mut reservation = self.context.memory_budget.empty_reservation(Memory::Groups);
         while lookup.advance(&self.topics.borrow()) {
+            reservation.force_resize(lookup.memory_bytes());
             if !yield_budget.next().await {
                 lookup.time_out();
             }

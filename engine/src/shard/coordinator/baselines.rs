@@ -14,11 +14,14 @@ use crate::coordinator::group::GroupRequest;
 use crate::coordinator::group::baselines::{BaselineOffsets, NewBaselines};
 use crate::coordinator::{self, Step};
 use crate::io::{Class, local};
+use crate::memory::Class as Memory;
 use crate::shard::message::{LagOrigin, PartitionId};
 use crate::shard::reply::ReplyTo;
 
 /// How long the responses wait for the leaders, and then for the offsets to be stored.
 const MAX_DELAY: Duration = Duration::from_millis(500);
+/// Memory for asking the leader of one partition, in bytes.
+const PARTITION_BYTES: usize = 200;
 
 impl Coordinators {
     /// Starts getting the offsets of the baselines that `step` has created, and delays its responses meanwhile.
@@ -49,8 +52,14 @@ impl Coordinators {
         });
     }
 
-    /// Returns the high watermarks of the partitions whose leaders respond in time.
+    /// Returns the high watermarks of the partitions whose leaders respond in time. Returns none if the memory for the
+    /// requests is not available.
     async fn find_log_ends(&self, baselines: Vec<NewBaselines>) -> Vec<BaselineOffsets> {
+        let partitions: usize = baselines.iter().map(|it| it.topic.partitions as usize).sum();
+        let Some(_reservation) = self.context.memory_budget.try_reserve(Memory::Groups, partitions * PARTITION_BYTES)
+        else {
+            return Vec::new();
+        };
         let mut origins = Vec::new();
         for topic in baselines.iter().map(|it| it.topic) {
             let ids = (0..topic.partitions).map(|partition| PartitionId { topic_id: topic.id, partition });

@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use super::{Coordinators, SlotState, class_of};
 use crate::coordinator::{CoordinatorKind, Reply, StateMachine, Step};
+use crate::limits::MAX_GROUP_MEMBERS;
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::ErrorCode;
 use crate::stats::limits::Limit;
@@ -91,7 +92,8 @@ impl Coordinators {
                 SlotState::Active(StateMachine::Group(groups)) => groups.largest_group(limit),
                 _ => None,
             });
-            limits[limit].sample_largest(of_slots.max(), usize::try_from(values.number(config)).unwrap_or(0));
+            let max_size = usize::try_from(values.number(config)).unwrap_or(0).min(MAX_GROUP_MEMBERS);
+            limits[limit].sample_largest(of_slots.max(), max_size);
         }
     }
 }

@@ -20,7 +20,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A topic name and partition index.
-type NamedPartition = (String, i32);
+type NamedPartition<'m> = (&'m str, i32);
 
 /// Sends commit and abort markers to a transaction's partitions on behalf of this core's transaction coordinators.
 pub(crate) struct MarkerSender {
@@ -55,10 +55,10 @@ impl MarkerSender {
     /// Retries until every partition of the transaction has a durable marker or has been deleted. Returns false if this
     /// shard stops being the coordinator first.
     async fn deliver_markers(self: &Rc<Self>, coordinator: PartitionId, markers: &Markers) -> bool {
-        let mut remaining: Vec<NamedPartition> = markers
+        let mut remaining: Vec<NamedPartition<'_>> = markers
             .partitions
             .iter()
-            .flat_map(|(topic, indexes)| indexes.iter().map(|index| (topic.clone(), *index)))
+            .flat_map(|(topic, indexes)| indexes.iter().map(move |index| (topic.as_str(), *index)))
             .collect();
         let (mut backoff, epoch) = (INITIAL_BACKOFF, self.context.leads_in(coordinator));
         loop {
@@ -85,20 +85,20 @@ impl MarkerSender {
 
     /// Makes one attempt to write a transaction's commit or abort marker to each partition in `remaining`. Returns the
     /// partitions that need a retry.
-    async fn try_deliver_markers(
+    async fn try_deliver_markers<'m>(
         self: &Rc<Self>,
         coordinator_epoch: i32,
         markers: &Markers,
-        remaining: Vec<NamedPartition>,
-    ) -> Vec<NamedPartition> {
+        remaining: Vec<NamedPartition<'m>>,
+    ) -> Vec<NamedPartition<'m>> {
         let Producer { id: producer_id, epoch: producer_epoch } = markers.producer;
         let marker =
             EndTransactionMarker { committed: markers.committed, producer_id, producer_epoch, coordinator_epoch };
         let image = self.context.image.borrow().clone();
-        let mut by_shard: BTreeMap<(i32, usize), Vec<(NamedPartition, MarkerPart)>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<(i32, usize), Vec<(NamedPartition<'m>, MarkerPart)>> = BTreeMap::new();
         for (topic, partition) in remaining {
             // A deleted partition needs no marker.
-            let Some(found) = image.topic(&topic).filter(|found| (partition as usize) < found.partitions.len()) else {
+            let Some(found) = image.topic(topic).filter(|found| (partition as usize) < found.partitions.len()) else {
                 continue;
             };
             let id = PartitionId { topic_id: found.id, partition };
@@ -126,7 +126,7 @@ impl MarkerSender {
 
 /// Returns true if a transaction marker write that returned `error` must be retried. Fencing errors are not retried:
 /// the partition has seen a newer producer or coordinator epoch, so this marker is obsolete.
-fn should_retry((topic, index): &NamedPartition, error: ErrorCode) -> bool {
+fn should_retry((topic, index): &NamedPartition<'_>, error: ErrorCode) -> bool {
     match error {
         ErrorCode::None => false,
         ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {

@@ -200,10 +200,7 @@ impl Shares {
                 Err(error)
             }
             Some(Ok(offset)) => Ok(offset),
-            None => {
-                self.load_share(id, group);
-                Ok(None)
-            }
+            None => self.load_share(id, group).map(|()| None),
         }
     }
 

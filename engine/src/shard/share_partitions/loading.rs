@@ -13,19 +13,31 @@ use crate::metadata::configs::resource_configs::ShareOffsetReset;
 use crate::protocol::ErrorCode;
 use crate::shard::message::{ListOffset, PartitionId, Reply, Request};
 use crate::sharing::partition::SharePartition;
+use crate::stats::limits::Limit;
 
 impl Shares {
-    pub(super) fn load_share(self: &Rc<Self>, id: PartitionId, group: &str) {
+    /// Starts loading a share partition.
+    ///
+    /// # Errors
+    /// NOT_LEADER_OR_FOLLOWER, which clients retry, if there is no memory for it.
+    pub(super) fn load_share(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<(), ErrorCode> {
+        if !self.holds_less_than_part(2) {
+            self.context.io.stats().limits[Limit::GroupBytes].count_reached(1);
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
-        let entry = Entry {
+        let mut entry = Entry {
             load,
             state: State::Loading,
             waiters: Rc::default(),
             last_used: self.context.io.now(),
             corruption: None,
+            charged_bytes: 0,
         };
-        let previous = self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
+        let bytes = entry.memory_bytes(group);
+        self.charge(&mut entry, bytes);
+        let previous = self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), Box::new(entry));
         assert!(
             previous.is_none(),
             "{}: a load must not replace an existing share partition",
@@ -59,6 +71,7 @@ impl Shares {
                 }
             });
         });
+        Ok(())
     }
 
     async fn read_share_state(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {

@@ -2,7 +2,7 @@ use super::AcquireMode::{BatchOptimized, RecordLimit};
 use super::*;
 
 const CONFIG: SharePartitionConfig =
-    SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000, may_renew: true };
+    SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000, may_renew: true, may_grow: true };
 
 fn span(first: i64, last: i64) -> Span {
     Span { first, last }
@@ -455,4 +455,14 @@ fn progress_without_acknowledgements_is_reported_once() {
     assert_eq!(state.report_progress(), None);
     state.on_write_failed(write.number);
     assert!(state.report_progress().is_some(), "a failed report is repeated");
+}
+
+#[test]
+fn ranges_do_not_multiply_while_memory_is_exhausted() {
+    let mut state = new();
+    acquire(&mut state, &[(0, 49)]);
+    let config = SharePartitionConfig { may_grow: false, ..CONFIG };
+    let mut acknowledge = |kinds: &[i8]| state.acknowledge(0, "m", 7, &config, &[acknowledgement(0, 39, kinds)]).err();
+    assert_eq!(acknowledge(&[1, 2].repeat(20)), Some(TOO_MANY_ENTRIES));
+    assert_eq!(acknowledge(&[1]), None);
 }

@@ -27,7 +27,8 @@ fn encode<'a, M: Message<'a>>(prefix: i16, data: &M, version: i16) -> Result<Byt
     let mut e = Encoder::new();
     e.i16(prefix);
     data.encode(&mut e, version);
-    e.finish_contiguous()
+    // The encoder's buffer has spare capacity, and a coordinator may hold thousands of records.
+    e.finish_contiguous().map(|bytes| Bytes::copy_from_slice(&bytes))
 }
 
 /// Reads the record type from the start of a key in a coordinator's internal topic. It tells the caller which Rust type

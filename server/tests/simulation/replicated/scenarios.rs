@@ -104,7 +104,7 @@ fn a_leader_whose_disk_is_full_hands_over() {
 fn a_coordinator_whose_disk_is_full_hands_over() {
     // Every coordinator record contains the id, so a long one quickly fills the memory reserved for internal records on
     // a full disk.
-    let id = "long".repeat(8_000);
+    let id = "long".repeat(512);
     let prepare = |cluster: &Cluster, clients: &Clients| {
         cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
         clients.stop();
@@ -117,7 +117,8 @@ fn a_coordinator_whose_disk_is_full_hands_over() {
                 while io.now() < until {
                     match init_producer_id(&mut router, &id).await {
                         Some(coordinator) if coordinator != excluded => return Some(coordinator),
-                        _ => router.back_off().await,
+                        Some(_) => {}
+                        None => router.back_off().await,
                     }
                 }
                 None

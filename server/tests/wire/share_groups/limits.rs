@@ -78,7 +78,7 @@ fn state() {
     observe(&[], |observer, mut client| async move {
         let mut old = existing_member(&observer, &mut client, 100).await;
         observer.assert_quiet(Limit::GroupBytes).await;
-        for bytes in [30_000, 1_000, 16] {
+        for bytes in [2_048, 16] {
             fill(E::CoordinatorLoadInProgress, async |_| {
                 let topics =
                     vec![InitializeStateData { topic_id: old.topic, partitions: vec![PartitionData::default()] }];
@@ -107,5 +107,20 @@ fn ranges() {
         assert_eq!(acknowledge_alternately(&mut old, next, 1_000).await, E::InvalidRequest);
         observer.assert_reached(Limit::SharePartitionRanges, "share.acquire.mode").await;
         assert_eq!(old.acknowledge(0, next, 20_999, &[ACCEPT]).await, E::None);
+    });
+}
+
+#[test]
+fn loading_share_partitions_needs_memory() {
+    observe(&[], |observer, mut client| async move {
+        let mut member = existing_member(&observer, &mut client, 1).await;
+        member.topic = client.create_topic("wide", 1_000).await;
+        let mut request = member.fetch_request(&Vec::from_iter(0..1_000), 0);
+        request.group_id = Some("g".repeat(2_048).into());
+        request.share_session_epoch = 0;
+        let response = client.request(&request, 1).await;
+        let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+        let refused = partitions.filter(|partition| partition.error_code == E::NotLeaderOrFollower.code()).count();
+        assert!((1..900).contains(&refused), "{refused}");
     });
 }

@@ -14,16 +14,16 @@ use super::{
     MemberUpdate, Membership, fail, fenced_instance, millis, unknown_instance, unknown_member,
 };
 use crate::coordinator::group::classic::{self, CONSUMER, ClassicGroup, protocols_of, read_subscription};
-use crate::coordinator::group::records::assignment;
+use crate::coordinator::group::records::{assignment, member_keys_bytes};
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Ticket, Topics};
 use crate::protocol::data::ConsumerProtocolAssignment;
 use crate::protocol::data::consumer_protocol_assignment::TopicPartition;
 use crate::protocol::messages::heartbeat::HeartbeatRequest;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use crate::protocol::messages::leave_group::MemberIdentity;
+use crate::protocol::messages::leave_group::{MemberIdentity, MemberResponse};
 use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use crate::protocol::value::{decode_value, encode_value};
+use crate::protocol::value::encode_value;
 use crate::protocol::{Decoder, ErrorCode, Message, Uuid};
 
 impl ConsumerGroup {
@@ -69,7 +69,7 @@ impl ConsumerGroup {
             client: client.clone(),
             rack_id: subscription.rack_id.as_deref().map(str::to_owned).or(before.rack_id.clone()),
             rebalance_timeout_ms: classic::rebalance_timeout(request),
-            subscribed: Arc::new(subscription.topics.iter().map(|topic| topic.to_string()).collect()),
+            subscribed: Arc::new(subscription.topics.iter().map(|topic| &**topic).collect()),
             regex: None,
             classic: Some(ClassicMetadata {
                 session_timeout_ms: request.session_timeout_ms,
@@ -79,7 +79,7 @@ impl ConsumerGroup {
         };
         let member_update =
             MemberUpdate { member_id: id, instance_id, update: &update, owned: Some(&owned), resolved_regex: None };
-        self.update_member(cx, &member_update, membership);
+        self.update_member(cx, &member_update, membership)?;
         let now_ms = cx.context.now_ms;
         let member = self.members.get_mut(id).expect("the member exists after its update");
         member.session_deadline = Some(now_ms + millis(request.session_timeout_ms));
@@ -237,33 +237,42 @@ impl ConsumerGroup {
         member.rebalance_deadline.get_or_insert(deadline);
     }
 
-    /// Handles one entry of LeaveGroup: a classic member leaves, or an administrator removes a member of either
-    /// protocol.
-    pub(crate) fn leave_classic(&mut self, cx: &mut GroupContext<'_, '_>, identity: &MemberIdentity<'_>) -> ErrorCode {
-        let instance_id = identity.group_instance_id.as_deref();
-        let id = if identity.member_id.is_empty() {
-            instance_id.and_then(|id| self.instances.get(id)).cloned().ok_or(ErrorCode::UnknownMemberId)
-        } else {
-            let found = self.find_member(&identity.member_id, instance_id);
-            found.map(|_| identity.member_id.to_string()).map_err(|GroupError(error, _)| error)
+    /// Handles LeaveGroup: classic members leave, or an administrator removes members of either protocol.
+    pub(crate) fn leave_classic(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        identities: &[MemberIdentity<'static>],
+    ) -> Vec<MemberResponse<'static>> {
+        let mut leaving = BTreeSet::new();
+        let mut leave = |identity: &MemberIdentity<'_>| {
+            let known = identity.group_instance_id.as_deref().map(|instance_id| self.instances.get(instance_id));
+            let id = match known {
+                Some(None) => return ErrorCode::UnknownMemberId,
+                Some(Some(known)) if identity.member_id.is_empty() || *known == *identity.member_id => known.as_str(),
+                Some(Some(_)) => return ErrorCode::FencedInstanceId,
+                None => &*identity.member_id,
+            };
+            let leaves = self.members.contains_key(id) && leaving.insert(id.to_owned());
+            if leaves { ErrorCode::None } else { ErrorCode::UnknownMemberId }
         };
-        match id {
-            Ok(id) => {
-                self.remove(cx, &id);
-                ErrorCode::None
-            }
-            Err(error) => error,
-        }
+        let responses = Vec::from_iter(identities.iter().map(|identity| MemberResponse {
+            member_id: identity.member_id.clone(),
+            group_instance_id: identity.group_instance_id.clone(),
+            error_code: leave(identity).code(),
+        }));
+        self.remove(cx, &Vec::from_iter(leaving.iter().map(String::as_str)));
+        responses
     }
 
     /// Returns true if only classic members remain, downgrades are enabled, and the group fits the size limits of a
-    /// classic group.
+    /// classic group and of a step.
     pub(crate) fn can_downgrade(&self, cx: &GroupContext<'_, '_>) -> bool {
         cx.config.consumer.may_downgrade
             && !self.members.is_empty()
             && self.members.len() <= cx.config.max_size
             && self.members.values().all(|member| member.metadata.classic.is_some())
             && self.classic_record_bytes(cx) <= cx.context.max_record_bytes
+            && self.max_removal_bytes(self.len()) <= cx.context.max_step_bytes()
     }
 
     /// Estimates the size in bytes of this group's log record if it were converted to a classic group.
@@ -337,12 +346,12 @@ impl ConsumerGroup {
         group.change(cx, Change::TargetEpoch(epoch));
         let mut already_assigned = Assignment::new();
         for (id, member) in classic.members() {
-            let topics = member.protocols.first().and_then(|(_, metadata)| classic::subscribed_topics(metadata));
+            let topics = classic::subscribed_topics(member.protocols.iter().take(1).map(|(_, metadata)| metadata));
             let metadata = MemberMetadata {
                 instance_id: member.instance_id.clone(),
                 client: member.client.clone(),
                 rebalance_timeout_ms: member.rebalance_timeout_ms,
-                subscribed: Arc::new(topics.unwrap_or_default().into_iter().collect()),
+                subscribed: Arc::new(topics.unwrap_or_default()),
                 classic: Some(ClassicMetadata {
                     session_timeout_ms: member.session_timeout_ms,
                     protocols: member.protocols.clone(),
@@ -369,23 +378,24 @@ impl ConsumerGroup {
 /// `GroupMetadataManager.validateOnlineUpgrade`).
 fn check_upgrade(cx: &GroupContext<'_, '_>, classic: &ClassicGroup) -> Result<(), GroupError> {
     let config = &cx.config.consumer;
-    let assignments = classic.members().values().map(|member| &member.assignment).filter(|bytes| !bytes.is_empty());
-    let assignments: Vec<_> = assignments.map(|bytes| parse_assignment(bytes)).collect();
-    let mut metadata = classic.members().values().filter_map(|member| member.protocols.first());
-    let has_user_data = |assignment: &ConsumerProtocolAssignment<'_>| {
-        assignment.user_data.as_ref().is_some_and(|data| !data.is_empty())
+    let assignments = || {
+        let serialized = classic.members().values().map(|member| &member.assignment).filter(|bytes| !bytes.is_empty());
+        serialized.map(|bytes| parse_assignment(bytes))
     };
+    let metadata = classic.members().values().filter_map(|member| member.protocols.first()).map(|(_, bytes)| bytes);
+    let has_user_data =
+        |assignment: ConsumerProtocolAssignment<'_>| assignment.user_data.as_ref().is_some_and(|data| !data.is_empty());
     let reason = if !config.may_upgrade {
         "online upgrade is disabled."
     } else if classic.protocol_type() != Some(CONSUMER) {
         "the group does not use the consumer embedded protocol."
     } else if classic.members().len() > config.max_size {
         "the group size exceeds the consumer group maximum size."
-    } else if assignments.iter().any(Option::is_none)
-        || metadata.any(|(_, bytes)| classic::read_subscription(bytes).is_none())
-    {
+    } else if upgrade_bytes(classic) > cx.context.max_step_bytes() {
+        "its members' records exceed the size limit of one operation of the group coordinator."
+    } else if assignments().any(|it| it.is_none()) || classic::subscribed_topics(metadata).is_none() {
         "the embedded consumer protocol is malformed."
-    } else if assignments.iter().flatten().any(has_user_data) {
+    } else if assignments().flatten().any(has_user_data) {
         "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor \
          before re-attempting the upgrade."
     } else {
@@ -395,13 +405,34 @@ fn check_upgrade(cx: &GroupContext<'_, '_>, classic: &ClassicGroup) -> Result<()
     fail(ErrorCode::GroupIdNotFound, reason)
 }
 
+/// Estimates the size in bytes of the records that upgrading `group` writes.
+fn upgrade_bytes(group: &ClassicGroup) -> usize {
+    let members = group.members().iter().map(|(id, member)| {
+        // The first protocol's topics are also stored separately, and so is the target assignment.
+        let protocols = member.protocols.iter().chain(member.protocols.first());
+        member_keys_bytes(group.id(), id)
+            + classic::member_bytes("", member.instance_id.as_deref(), &member.client)
+            + protocols.map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
+            + 2 * member.assignment.len()
+    });
+    members.sum()
+}
+
 fn check_generation(member: &Member, generation: i32) -> Result<(), GroupError> {
     if member.current.epoch == generation { Ok(()) } else { fail(ErrorCode::IllegalGeneration, "") }
 }
 
-/// Converts partitions listed by topic name to an assignment by topic id. Unknown topics are skipped.
+/// Converts partitions listed by topic name to an assignment by topic id. Skips topics and partitions that do not
+/// exist.
 fn named_partitions<'n>(named: impl Iterator<Item = (&'n str, Vec<i32>)>, topics: &Topics) -> Assignment {
-    assignment(named.filter_map(|(name, partitions)| Some((topics.get(name)?.id, partitions))))
+    assignment(named.filter_map(|(name, mut partitions)| {
+        let topic = topics.get(name)?;
+        if planted!(CopiesMemberIdPerPartition) {
+            return Some((topic.id, partitions));
+        }
+        partitions.retain(|partition| (0..topic.partitions).contains(partition));
+        Some((topic.id, partitions))
+    }))
 }
 
 fn without(mut assigned: Assignment, already_assigned: &Assignment) -> Assignment {
@@ -428,10 +459,7 @@ fn read_assignment(bytes: &[u8], topics: &Topics) -> Assignment {
 
 /// Decodes a classic consumer assignment, ignoring fields added by newer versions. Returns `None` if it is malformed.
 fn parse_assignment(bytes: &[u8]) -> Option<ConsumerProtocolAssignment<'_>> {
-    if let Ok(assignment) = decode_value(bytes) {
-        return Some(assignment);
-    }
-    let mut decoder = Decoder::new(bytes);
+    let mut decoder = Decoder::with_max_elements(bytes, classic::MAX_EMBEDDED_ELEMENTS);
     let newest = *ConsumerProtocolAssignment::VERSIONS.end();
     let version = decoder.i16().ok().filter(|version| *version >= 0)?;
     ConsumerProtocolAssignment::decode(&mut decoder, version.min(newest)).ok()

@@ -3,6 +3,7 @@
 //! Invariant: live changes and replayed records both go through [`ConsumerGroup::apply`].
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
     self, MEMBER_BYTES, STRINGS_FIT, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
 };
+use crate::coordinator::group::subscriptions::TopicNames;
 use crate::coordinator::snapshots::SnapshotChunk;
 use crate::coordinator::{Record, Step};
 use crate::protocol::data::consumer_group_current_member_assignment_value::{
@@ -53,7 +55,7 @@ impl_change_codec! {
 pub(crate) enum ConsumerChange {
     /// Stores which topics match a subscription regex. Holds the regex, the topic names, and the time of matching in
     /// milliseconds since the Unix epoch.
-    Regex(String, BTreeSet<String>, i64),
+    Regex(String, Arc<TopicNames>, i64),
     /// Deletes the stored topic list of a subscription regex that no member uses any more.
     RegexTombstone(String),
 }
@@ -68,7 +70,7 @@ impl ConsumerChange {
         let (key, value) = match self {
             ConsumerChange::Regex(regex, topics, timestamp) => {
                 let content = ConsumerGroupRegularExpressionValue {
-                    topics: topics.iter().map(|topic| topic.as_str().into()).collect(),
+                    topics: topics.iter().map(Into::into).collect(),
                     version: 0,
                     timestamp: *timestamp,
                 };
@@ -92,7 +94,7 @@ impl ConsumerChange {
         let change = match value {
             Some(value) => {
                 let value: ConsumerGroupRegularExpressionValue<'_> = decode_value(value)?;
-                let topics = value.topics.into_iter().map(|topic| topic.into_owned()).collect();
+                let topics = Arc::new(value.topics.iter().map(|topic| &**topic).collect());
                 ConsumerChange::Regex(regex, topics, value.timestamp)
             }
             None => ConsumerChange::RegexTombstone(regex),
@@ -115,7 +117,7 @@ fn metadata_value(metadata: &MemberMetadata) -> ConsumerGroupMemberMetadataValue
         rack_id: metadata.rack_id.as_deref().map(Into::into),
         client_id: metadata.client.id.as_str().into(),
         client_host: metadata.client.host.as_str().into(),
-        subscribed_topic_names: metadata.subscribed.iter().map(|topic| topic.as_str().into()).collect(),
+        subscribed_topic_names: metadata.subscribed.iter().map(Into::into).collect(),
         subscribed_topic_regex: metadata.regex.as_deref().map(Into::into),
         rebalance_timeout_ms: metadata.rebalance_timeout_ms,
         server_assignor: metadata.assignor.as_deref().map(Into::into),
@@ -139,7 +141,7 @@ fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> MemberMetadata {
         rack_id: value.rack_id.as_deref().map(str::to_owned),
         client: Client { id: value.client_id.to_string(), host: value.client_host.to_string() },
         rebalance_timeout_ms: value.rebalance_timeout_ms,
-        subscribed: Arc::new(value.subscribed_topic_names.iter().map(|topic| topic.to_string()).collect()),
+        subscribed: Arc::new(value.subscribed_topic_names.iter().map(|topic| &**topic).collect()),
         regex: value.subscribed_topic_regex.as_deref().filter(|regex| !regex.is_empty()).map(str::to_owned),
         assignor: value.server_assignor.as_deref().map(str::to_owned),
         classic,
@@ -204,13 +206,13 @@ impl ConsumerGroup {
                     self.instances.insert(instance.clone(), id.clone());
                 }
                 let member = self.members.entry(id).or_default();
-                self.subscriber_counts.change(&member.metadata.subscribed, &metadata.subscribed);
+                self.subscribed.replace(&member.metadata.subscribed, &metadata.subscribed);
                 member.metadata = metadata;
             }
             Change::MemberTombstone(id) => {
                 self.set_current_assignment(&id, CurrentAssignment::default());
                 let Some(Member { metadata, .. }) = self.members.remove(&id) else { return };
-                self.subscriber_counts.change(&metadata.subscribed, &BTreeSet::new());
+                self.subscribed.replace(&metadata.subscribed, &TopicNames::default());
                 if let Some(instance) = metadata.instance_id
                     && self.instances.get(&instance) == Some(&id)
                 {
@@ -224,21 +226,30 @@ impl ConsumerGroup {
             Change::Current(id, current) => self.set_current_assignment(&id, current),
             Change::CurrentTombstone(id) => self.set_current_assignment(&id, CurrentAssignment::default()),
             Change::Specific(ConsumerChange::Regex(regex, topics, _)) => {
-                drop(self.regexes.insert(regex, RegexEntry::new(topics)))
+                let before = self.regexes.insert(regex, RegexEntry::new(topics.clone()));
+                self.subscribed.replace(&before.map(|entry| entry.topics).unwrap_or_default(), &topics);
             }
-            Change::Specific(ConsumerChange::RegexTombstone(regex)) => drop(self.regexes.remove(&regex)),
+            Change::Specific(ConsumerChange::RegexTombstone(regex)) => {
+                let before = self.regexes.remove(&regex).map(|entry| entry.topics).unwrap_or_default();
+                self.subscribed.replace(&before, &TopicNames::default());
+            }
         }
     }
 
-    /// Writes the group's whole state to the log again, so that its older records can be deleted. The records are
-    /// queued in `step`: first the group-level ones, then the members in id order.
+    /// Returns the group's first regex within `from`, and the record of the topics that match it.
+    pub(in crate::coordinator) fn first_regex_record(&self, from: Bound<&str>, now_ms: i64) -> Option<(&str, Record)> {
+        let (regex, entry) = self.regexes.range::<str, _>((from, Bound::Unbounded)).next()?;
+        Some((regex.as_str(), ConsumerChange::Regex(regex.clone(), entry.topics.clone(), now_ms).record(&self.id)))
+    }
+
+    /// Writes the group's state except its regexes to the log again, so that its older records can be deleted. The
+    /// records are queued in `step`: first the group-level ones, then the members in id order.
     ///
     /// A large group takes several calls, because `chunk` limits how much one call writes. Returns the id of the last
     /// member written, to be passed as `after` in the next call. Returns `None` when the group is complete.
     pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,
-        now_ms: i64,
         chunk: &mut SnapshotChunk,
         step: &mut Step,
     ) -> Option<String> {
@@ -246,9 +257,6 @@ impl ConsumerGroup {
         if after.is_none() {
             push(chunk, Change::Group { epoch: self.epoch, hash: self.hash });
             push(chunk, Change::TargetEpoch(self.assignment_epoch));
-            for (regex, expression) in &self.regexes {
-                push(chunk, Change::Specific(ConsumerChange::Regex(regex.clone(), expression.topics.clone(), now_ms)));
-            }
         }
         let member_state = |member: &Member| (member.metadata.clone(), member.current.clone());
         snapshot_members(&self.members, &self.targets, after, chunk, member_state, push)
@@ -265,16 +273,14 @@ impl ConsumerGroup {
                 + text(regex)
                 + client.id.len()
                 + client.host.len()
-                + subscribed.iter().map(|topic| topic.len() + 2).sum::<usize>()
+                + subscribed.record_bytes()
                 + protocols.map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
                 + assignment_bytes(&member.current.assigned)
                 + assignment_bytes(&member.current.revoking)
                 + member.current.assignment_epochs.values().map(|epochs| 8 * epochs.len()).sum::<usize>()
                 + 3 * (self.id.len() + MEMBER_BYTES)
         });
-        let expressions = self.regexes.iter().map(|(regex, expression)| {
-            regex.len() + expression.topics.iter().map(|topic| topic.len() + 2).sum::<usize>()
-        });
+        let expressions = self.regexes.iter().map(|(regex, expression)| regex.len() + expression.topics.record_bytes());
         (members.chain(expressions).chain(self.targets.values().map(assignment_bytes)).sum::<usize>() + MEMBER_BYTES)
             as u64
     }
@@ -286,7 +292,7 @@ impl ConsumerGroup {
         for (topic, partitions) in before.assigned.iter().chain(&before.revoking) {
             let Some(owners) = self.owners.get_mut(topic) else { continue };
             for partition in partitions {
-                if owners.get(partition).is_some_and(|owner| owner == id) {
+                if owners.get(partition).is_some_and(|owner| **owner == *id) {
                     owners.remove(partition);
                 }
             }
@@ -294,9 +300,16 @@ impl ConsumerGroup {
                 self.owners.remove(topic);
             }
         }
+        let shared = Arc::<str>::from(id);
+        let owner = || {
+            if planted!(CopiesMemberIdPerPartition) {
+                return Arc::from(id);
+            }
+            shared.clone()
+        };
         for (topic, partitions) in member.current.assigned.iter().chain(&member.current.revoking) {
             let owners = self.owners.entry(*topic).or_default();
-            owners.extend(partitions.iter().map(|partition| (*partition, id.to_owned())));
+            owners.extend(partitions.iter().map(|partition| (*partition, owner())));
         }
     }
 }

@@ -12,18 +12,28 @@
 //! `group.consumer.regex.refresh.interval.ms`. The caller makes the authorization decisions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::records::{Change, ConsumerChange};
 use super::{ConsumerGroup, GroupContext, GroupError, fail};
 use crate::coordinator::Topics;
 use crate::coordinator::group::VisibleTopics;
+use crate::coordinator::group::subscriptions::TopicNames;
 use crate::coordinator::pattern::Pattern;
+use crate::limits::MAX_STEP_BYTES;
+use crate::memory::heap::block_bytes;
 use crate::protocol::ErrorCode;
+
+/// Why a regex is rejected whose topics cannot be stored.
+const TOO_MANY_TOPICS: &str =
+    "the names of the matching topics exceed the maximum record size of the group coordinator";
+/// Memory of a refresh that is queued or has failed, in bytes, besides the group id and the regex.
+const REFRESH_BYTES: usize = 1_000;
 
 /// The stored list of topics that match a subscription regex, and the progress of updating that list.
 #[derive(Debug, Clone)]
 pub(super) struct RegexEntry {
-    pub(super) topics: BTreeSet<String>,
+    pub(super) topics: Arc<TopicNames>,
     /// Monotonic time at which the regex was last matched against the topic names. `None` if the next heartbeat must
     /// start matching it again.
     resolved_at_ms: Option<u64>,
@@ -43,8 +53,24 @@ enum RefreshState {
 impl RegexEntry {
     /// Creates the cache entry for a subscription regex from the `topics` known to match it. The entry starts out
     /// stale, so the next heartbeat triggers a refresh.
-    pub(super) fn new(topics: BTreeSet<String>) -> RegexEntry {
+    pub(super) fn new(topics: Arc<TopicNames>) -> RegexEntry {
         RegexEntry { topics, resolved_at_ms: None, refresh: RefreshState::Idle }
+    }
+
+    /// Returns true if the next heartbeat applies the result of a refresh.
+    pub(super) fn has_finished_refresh(&self) -> bool {
+        matches!(self.refresh, RefreshState::Done(_))
+    }
+
+    /// Returns the memory of the entry and of one refresh, in bytes.
+    pub(super) fn memory_bytes(&self, group: &str, regex: &str) -> usize {
+        let refreshed = match &self.refresh {
+            RefreshState::Done(ResolvedRegex { topics: Ok(topics), .. }) if !Arc::ptr_eq(topics, &self.topics) => {
+                topics.memory_bytes()
+            }
+            _ => 0,
+        };
+        self.topics.memory_bytes() + refreshed + REFRESH_BYTES + block_bytes(group.len()) + block_bytes(regex.len())
     }
 
     /// Marks the cached list of topics that match the regex as stale. Called when the cluster's topics change.
@@ -67,7 +93,8 @@ pub(crate) enum LookupMode {
 /// A search for the topics that match a consumer's subscription regex. It tests one topic name at a time, so that other
 /// work can run in between.
 pub(crate) struct RegexLookup {
-    pattern: Option<Pattern>,
+    /// Boxed, because a lookup may wait in a queue before it compiles the regex.
+    pattern: Option<Box<Pattern>>,
     visible: VisibleTopics,
     /// The last topic name tested against the regex. The search continues with the next name in sort order.
     last: String,
@@ -81,7 +108,7 @@ pub struct ResolvedRegex {
     regex: String,
     /// The topics that match the regex, or the reason why the regex was rejected. Contains only topics that the client
     /// is authorized to see, which may include internal topics.
-    topics: Result<BTreeSet<String>, String>,
+    topics: Result<Arc<TopicNames>, String>,
     /// The value of [`Topics::change_count`] when the search for matching topics started. If that counter has increased
     /// since, topics have changed and this result may be out of date.
     changes: u64,
@@ -90,7 +117,7 @@ pub struct ResolvedRegex {
 impl RegexLookup {
     pub(crate) fn new(group: &str, regex: &str, visible: &VisibleTopics) -> RegexLookup {
         let (group, regex) = (group.to_owned(), regex.to_owned());
-        let found = ResolvedRegex { group, regex, topics: Ok(BTreeSet::new()), changes: 0 };
+        let found = ResolvedRegex { group, regex, topics: Ok(Arc::default()), changes: 0 };
         RegexLookup { pattern: None, visible: visible.clone(), last: String::new(), found }
     }
 
@@ -98,10 +125,10 @@ impl RegexLookup {
     /// tests one topic name. Returns false when the search is finished.
     pub(crate) fn advance(&mut self, topics: &Topics) -> bool {
         let Ok(matching) = &mut self.found.topics else { return false };
-        let Some(pattern) = &self.pattern else {
+        let Some(pattern) = &mut self.pattern else {
             self.found.changes = topics.change_count();
             match Pattern::compile(&self.found.regex) {
-                Ok(pattern) => self.pattern = Some(pattern),
+                Ok(pattern) => self.pattern = Some(Box::new(pattern)),
                 Err(reason) => self.found.topics = Err(reason),
             }
             return true;
@@ -109,10 +136,19 @@ impl RegexLookup {
         let Some(name) = topics.name_after(&self.last) else { return false };
         self.last.clear();
         self.last.push_str(name);
-        if pattern.is_match(name) && self.visible.contains(name) {
-            matching.insert(name.to_owned());
+        match pattern.is_match(name) {
+            Ok(true) if matching.record_bytes() > MAX_STEP_BYTES => self.found.topics = Err(TOO_MANY_TOPICS.to_owned()),
+            Ok(true) if self.visible.contains(name) => Arc::make_mut(matching).push(name),
+            Ok(_) => {}
+            Err(error) => self.found.topics = Err(error.to_string()),
         }
         true
+    }
+
+    /// Returns the memory of the compiled regex and of the topics found so far, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.pattern.as_deref().map_or(0, Pattern::memory_bytes)
+            + self.found.topics().map_or(0, TopicNames::memory_bytes)
     }
 
     /// Ends the search for matching topics with an error that says it took too long.
@@ -121,7 +157,10 @@ impl RegexLookup {
     }
 
     /// Returns the outcome of the finished search: the topics that match the regex, or an error.
-    pub(crate) fn finish(self) -> ResolvedRegex {
+    pub(crate) fn finish(mut self) -> ResolvedRegex {
+        if let Ok(topics) = &mut self.found.topics {
+            Arc::make_mut(topics).shrink_to_fit();
+        }
         self.found
     }
 }
@@ -130,6 +169,18 @@ impl ResolvedRegex {
     /// Returns the id of the consumer group whose subscription regex was matched.
     pub(crate) fn group(&self) -> &str {
         &self.group
+    }
+
+    /// Returns the matching topics, unless the search has failed.
+    pub(super) fn topics(&self) -> Option<&TopicNames> {
+        self.topics.as_deref().ok()
+    }
+
+    /// Returns the matching topics if they fit into a record, or else the reason why the regex is rejected.
+    fn storable(&self, max_record_bytes: usize) -> Result<&Arc<TopicNames>, &str> {
+        let topics = self.topics.as_ref().map_err(String::as_str)?;
+        let bytes = topics.record_bytes() + self.group.len() + self.regex.len() + super::MEMBER_RECORD_OVERHEAD_BYTES;
+        if bytes > max_record_bytes { Err(TOO_MANY_TOPICS) } else { Ok(topics) }
     }
 }
 
@@ -146,8 +197,8 @@ impl ConsumerGroup {
         resolved_regex: Option<&ResolvedRegex>,
     ) -> bool {
         let mut changed = before != after;
-        if changed && let Some(before) = before {
-            self.drop_regex(cx, before);
+        if changed && before.is_some() {
+            self.drop_unused_regexes(cx);
         }
         let done = after.and_then(|regex| self.take_finished_refresh(regex));
         if let Some(resolved_regex) =
@@ -173,11 +224,17 @@ impl ConsumerGroup {
     }
 
     /// Stores the topics that a background refresh found for a subscription regex. The next heartbeat applies them to
-    /// the group.
-    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
-        if let Some(entry) = self.regexes.get_mut(&resolved_regex.regex) {
-            entry.refresh = RefreshState::Done(resolved_regex);
+    /// the group. The refresh fails if the topics have changed and need more than `memory_left` bytes.
+    pub(crate) fn store_resolved_regex(&mut self, mut resolved_regex: ResolvedRegex, memory_left: usize) {
+        let Some(entry) = self.regexes.get_mut(&resolved_regex.regex) else { return };
+        match resolved_regex.topics() {
+            Some(topics) if *topics == *entry.topics => resolved_regex.topics = Ok(entry.topics.clone()),
+            Some(topics) if topics.memory_bytes() > memory_left => {
+                resolved_regex.topics = Err("the memory for groups is exhausted".to_owned());
+            }
+            _ => {}
         }
+        entry.refresh = RefreshState::Done(resolved_regex);
     }
 
     fn take_finished_refresh(&mut self, regex: &str) -> Option<ResolvedRegex> {
@@ -194,7 +251,9 @@ impl ConsumerGroup {
     /// Updates and persists the group's list of topics that match a subscription regex. Returns true if the list
     /// changed.
     fn apply_resolved_regex(&mut self, cx: &mut GroupContext<'_, '_>, resolved_regex: &ResolvedRegex) -> bool {
-        let ResolvedRegex { regex, topics, changes, .. } = resolved_regex;
+        let ResolvedRegex { regex, changes, .. } = resolved_regex;
+        let topics = resolved_regex.storable(cx.context.max_record_bytes).map_err(str::to_owned);
+        let topics = topics.and_then(|it| self.check_matched(regex, it).map(|()| it).map_err(|error| error.1));
         let topics = match topics {
             Ok(topics) => topics,
             Err(reason) => {
@@ -224,11 +283,11 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Deletes the stored list of topics that match `regex`, if no member subscribes with that regex any more.
-    pub(super) fn drop_regex(&mut self, cx: &mut GroupContext<'_, '_>, regex: &str) {
-        let is_used = self.members.values().any(|member| member.metadata.regex.as_deref() == Some(regex));
-        if !is_used && self.regexes.contains_key(regex) {
-            self.change(cx, Change::Specific(ConsumerChange::RegexTombstone(regex.to_owned())));
+    /// Deletes the stored topics of each regex with which no member subscribes any more.
+    pub(super) fn drop_unused_regexes(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let used = BTreeSet::from_iter(self.members.values().filter_map(|member| member.metadata.regex.as_ref()));
+        for regex in Vec::from_iter(self.regexes.keys().filter(|regex| !used.contains(regex)).cloned()) {
+            self.change(cx, Change::Specific(ConsumerChange::RegexTombstone(regex)));
         }
     }
 }
@@ -238,12 +297,12 @@ impl ConsumerGroup {
 ///
 /// # Errors
 /// INVALID_REGULAR_EXPRESSION, with the reason.
-pub(crate) fn check_regex(resolved_regex: Option<&ResolvedRegex>) -> Result<(), GroupError> {
-    match resolved_regex {
-        Some(ResolvedRegex { regex, topics: Err(reason), .. }) => fail(
-            ErrorCode::InvalidRegularExpression,
-            format!("SubscribedTopicRegex `{regex}` is not a valid regular expression: {reason}."),
-        ),
-        _ => Ok(()),
-    }
+pub(crate) fn check_regex(resolved_regex: Option<&ResolvedRegex>, max_record_bytes: usize) -> Result<(), GroupError> {
+    let Some(resolved_regex) = resolved_regex else { return Ok(()) };
+    let Err(reason) = resolved_regex.storable(max_record_bytes) else { return Ok(()) };
+    let regex = &resolved_regex.regex;
+    fail(
+        ErrorCode::InvalidRegularExpression,
+        format!("SubscribedTopicRegex `{regex}` is not a valid regular expression: {reason}."),
+    )
 }

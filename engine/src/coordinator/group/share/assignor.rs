@@ -18,48 +18,77 @@ pub(crate) const NAME: &str = "simple";
 
 type Partition = (Uuid, i32);
 
-/// Returns each member's new target assignment, given its `eligible` partitions and its `current` target.
-pub(crate) fn assign(
-    eligible: &BTreeMap<String, Assignment>,
+/// Returns each member's new target assignment. `members` yields each member's id, in order, and the topics to which it
+/// subscribes. A member's eligible partitions are those of its topics in `assignable`.
+pub(crate) fn assign<'m, T: Iterator<Item = Uuid>>(
+    members: impl Iterator<Item = (&'m str, T)>,
+    assignable: &Assignment,
     current: &BTreeMap<String, Assignment>,
 ) -> BTreeMap<String, Assignment> {
-    let readable: BTreeMap<&str, BTreeSet<Partition>> =
-        eligible.iter().map(|(id, topics)| (id.as_str(), flat(topics).collect())).collect();
-    let all: BTreeSet<Partition> = readable.values().flatten().copied().collect();
-    let max_per_member = all.len().div_ceil(eligible.len().max(1));
-    let mut assigned: BTreeMap<&str, BTreeSet<Partition>> = BTreeMap::new();
-    let mut covered: BTreeSet<Partition> = BTreeSet::new();
-    for (id, partitions) in readable.iter().filter(|(_, partitions)| !partitions.is_empty()) {
-        let at = java_hash(id).wrapping_rem(partitions.len() as i32).unsigned_abs() as usize;
-        let own = *partitions.iter().nth(at).expect("the hash remainder is a valid partition index");
-        assigned.entry(id).or_default().insert(own);
-        covered.insert(own);
+    let topics = Vec::from_iter(assignable.iter().filter(|(_, partitions)| !partitions.is_empty()));
+    let index_of = |id: &Uuid| topics.binary_search_by_key(id, |(id, _)| **id).ok();
+    // For each topic, the indexes of its subscribers in ascending order.
+    let mut subscribers = vec![Vec::new(); topics.len()];
+    let mut assigned: Vec<(&str, BTreeSet<Partition>)> = Vec::new();
+    for (member, (id, subscribed)) in members.enumerate() {
+        let mut own = Vec::from_iter(subscribed.filter_map(|topic| index_of(&topic)));
+        own.sort_unstable();
+        own.iter().for_each(|topic| subscribers[*topic].push(member));
+        let hashed = partition_by_hash(id, own.iter().map(|topic| topics[*topic]));
+        assigned.push((id, BTreeSet::from_iter(hashed)));
     }
-    let by_hash = covered.clone();
-    for (id, topics) in current {
-        let Some((id, may_read)) = readable.get_key_value(id.as_str()) else { continue };
-        for partition in flat(topics).filter(|partition| may_read.contains(partition)) {
-            let has = assigned.entry(id).or_default();
+    let subscribed = topics.iter().zip(&subscribers).filter(|(_, members)| !members.is_empty());
+    let total: usize = subscribed.clone().map(|((_, partitions), _)| partitions.len()).sum();
+    let max_per_member = total.div_ceil(assigned.len().max(1));
+    let by_hash = BTreeSet::from_iter(assigned.iter().flat_map(|(_, partitions)| partitions).copied());
+    let mut covered = by_hash.clone();
+    for (member, (id, has)) in assigned.iter_mut().enumerate() {
+        let is_eligible = |(topic, partition): &Partition| {
+            index_of(topic)
+                .is_some_and(|at| topics[at].1.contains(partition) && subscribers[at].binary_search(&member).is_ok())
+        };
+        for partition in current.get(*id).into_iter().flat_map(flat).filter(is_eligible) {
             if has.len() < max_per_member && !by_hash.contains(&partition) {
                 has.insert(partition);
                 covered.insert(partition);
             }
         }
     }
-    for partition in all.difference(&covered) {
-        let readers = readable.iter().filter(|(_, partitions)| partitions.contains(partition)).map(|(id, _)| *id);
-        let least_loaded = readers.min_by_key(|id| (assigned.get(id).map_or(0, BTreeSet::len), *id));
-        let least_loaded = least_loaded.expect("every partition has an eligible member");
-        assigned.entry(least_loaded).or_default().insert(*partition);
+    for ((topic, partitions), members) in subscribed {
+        let mut queue = BTreeSet::new();
+        for partition in partitions.iter().map(|index| (**topic, *index)).filter(|it| !covered.contains(it)) {
+            if queue.is_empty() {
+                queue = members.iter().map(|member| (assigned[*member].1.len(), *member)).collect();
+            }
+            let (load, least_loaded) = queue.pop_first().expect("the topic has a subscriber");
+            assigned[least_loaded].1.insert(partition);
+            queue.insert((load + 1, least_loaded));
+        }
     }
-    let mut assignment_of = |id: &str| {
+    let target = |(id, partitions): (&str, BTreeSet<Partition>)| {
         let mut topics = Assignment::new();
-        for (topic, partition) in assigned.remove(id).unwrap_or_default() {
+        for (topic, partition) in partitions {
             topics.entry(topic).or_default().insert(partition);
         }
-        topics
+        (id.to_owned(), topics)
     };
-    eligible.keys().map(|id| (id.clone(), assignment_of(id))).collect()
+    assigned.into_iter().map(target).collect()
+}
+
+/// Chooses one of a member's `eligible` partitions by the hash of its id. Returns `None` if there are none.
+fn partition_by_hash<'a>(
+    id: &str,
+    eligible: impl Iterator<Item = (&'a Uuid, &'a BTreeSet<i32>)> + Clone,
+) -> Option<Partition> {
+    let count: usize = eligible.clone().map(|(_, partitions)| partitions.len()).sum();
+    let mut at = java_hash(id).checked_rem(count as i32)?.unsigned_abs() as usize;
+    for (topic, partitions) in eligible {
+        match at.checked_sub(partitions.len()) {
+            Some(rest) => at = rest,
+            None => return Some((*topic, *partitions.iter().nth(at)?)),
+        }
+    }
+    None
 }
 
 fn flat(topics: &Assignment) -> impl Iterator<Item = Partition> + '_ {
@@ -74,6 +103,15 @@ fn java_hash(text: &str) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Runs the assignor for members whose eligible partitions agree in each topic.
+    fn assign(
+        eligible: &BTreeMap<String, Assignment>,
+        current: &BTreeMap<String, Assignment>,
+    ) -> BTreeMap<String, Assignment> {
+        let members = eligible.iter().map(|(id, topics)| (id.as_str(), topics.keys().copied()));
+        super::assign(members, &eligible.values().flat_map(Assignment::clone).collect(), current)
+    }
 
     fn topics(counts: &[(u8, i32)]) -> Assignment {
         counts.iter().map(|(topic, count)| (Uuid([*topic; 16]), (0..*count).collect())).collect()

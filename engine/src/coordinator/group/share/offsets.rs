@@ -10,6 +10,9 @@ use super::records::{Change, ShareChange};
 use super::{GroupContext, ShareGroup};
 use crate::coordinator::Topics;
 use crate::coordinator::group::assignor::Assignment;
+use crate::coordinator::group::consumer::MEMBER_RECORD_OVERHEAD_BYTES;
+use crate::coordinator::group::subscriptions::SubscribedTopics;
+use crate::memory::heap::{block_bytes, map_bytes, release_if_empty, tree_bytes};
 use crate::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
 };
@@ -19,6 +22,9 @@ use crate::protocol::{ErrorCode, Uuid};
 /// How long a share group waits for the share coordinator to create a partition's delivery state before it asks again,
 /// in milliseconds. As in Kafka, this is twice `offsets.commit.timeout.ms`.
 const INITIALIZE_RETRY_MS: u64 = 10_000;
+/// Memory of the task that initializes share partitions, in bytes per partition. The task runs in the background, so
+/// the group is charged for it.
+const INITIALIZATION_BYTES: usize = 400;
 /// Kafka's error message for an unknown topic or partition.
 const NOT_HOSTED: &str = "This server does not host this topic-partition.";
 
@@ -76,10 +82,37 @@ pub struct StateDeletion {
     pub partitions: Assignment,
 }
 
+/// Returns the size of a topic's entry in the record of [`StatePartitions`], in bytes.
+fn topic_record_bytes(name: &str, partitions: usize) -> usize {
+    24 + name.len() + 4 * partitions
+}
+
 impl StatePartitions {
+    fn topics(&self) -> impl Iterator<Item = &TopicPartitions> {
+        self.initializing.values().chain(self.initialized.values())
+    }
+
+    /// Returns the size of the partition lists in their record, in bytes.
+    pub(super) fn record_bytes(&self) -> usize {
+        let deleting = self.deleting.values().map(|name| topic_record_bytes(name, 0));
+        self.topics().map(|topic| topic_record_bytes(&topic.name, topic.partitions.len())).chain(deleting).sum()
+    }
+
+    /// Frees the empty maps, and returns an upper limit on the memory use in bytes.
+    pub(super) fn measure(&mut self) -> usize {
+        release_if_empty(&mut self.initializing);
+        release_if_empty(&mut self.initialized);
+        release_if_empty(&mut self.deleting);
+        let topics = self.topics().map(|it| block_bytes(it.name.len()) + tree_bytes::<i32, ()>(it.partitions.len()));
+        let deleting = self.deleting.values().map(|name| block_bytes(name.len()));
+        let tasks = self.initializing.values().map(|topic| topic.partitions.len() * INITIALIZATION_BYTES);
+        let nodes = map_bytes(&self.initializing) + map_bytes(&self.initialized) + map_bytes(&self.deleting);
+        nodes + topics.chain(deleting).chain(tasks).sum::<usize>()
+    }
+
     /// Returns the partitions of the topics in `names` that may be assigned to share group members. A partition may be
     /// assigned once the share coordinator has created its delivery state.
-    pub(crate) fn assignable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
+    pub(super) fn assignable(&self, names: &SubscribedTopics, topics: &Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;
             (names.contains(name) && !known.partitions.is_empty()).then(|| (*id, known.partitions.clone()))
@@ -91,11 +124,14 @@ impl StatePartitions {
     /// there is nothing to remove.
     pub(crate) fn without_missing(&self, topics: &Topics) -> Option<StatePartitions> {
         let exists = |id: &Uuid| topics.name(*id).is_some();
+        if self.initializing.keys().chain(self.initialized.keys()).chain(self.deleting.keys()).all(exists) {
+            return None;
+        }
         let mut left = self.clone();
         left.initializing.retain(|id, _| exists(id));
         left.initialized.retain(|id, _| exists(id));
         left.deleting.retain(|id, _| exists(id));
-        (left != *self).then_some(left)
+        Some(left)
     }
 
     fn mark_initializing(&mut self, topic: Uuid, name: &str, partitions: &BTreeSet<i32>, now_ms: u64) {
@@ -119,11 +155,12 @@ fn remove(from: &mut BTreeMap<Uuid, TopicPartitions>, topic: Uuid, partitions: &
 /// Methods that start and track the creation of the group's per-partition delivery state in the share coordinator.
 impl ShareGroup {
     /// Returns the subscribed partitions whose delivery state the share coordinator still has to create, and marks them
-    /// as initializing. Returns `None` if there are none.
+    /// as initializing. Returns `None` if there are none. Skips topics that do not fit into the group's record.
     pub(super) fn initialize_new(&mut self, cx: &mut GroupContext<'_, '_>) -> Option<Initialization> {
         let now_ms = cx.context.now_ms;
         let mut after = self.partitions.clone().unwrap_or_default();
         let mut partitions: BTreeMap<Uuid, BTreeMap<i32, i64>> = BTreeMap::new();
+        let mut bytes_left = self.max_partitions_bytes(cx).saturating_sub(after.record_bytes());
         for name in self.subscribed() {
             let Some(topic) = cx.context.topics.get(name) else { continue };
             let is_in_progress =
@@ -135,7 +172,10 @@ impl ShareGroup {
                     || initializing.is_some_and(|known| known.contains(partition))
             };
             let new: BTreeSet<i32> = (0..topic.partitions).filter(|partition| !is_known(partition)).collect();
-            if !new.is_empty() {
+            let is_retry = after.initializing.get(&topic.id).is_some_and(|known| new.is_subset(&known.partitions));
+            let bytes = if is_retry { 0 } else { topic_record_bytes(name, new.len()) };
+            if !new.is_empty() && bytes <= bytes_left {
+                bytes_left -= bytes;
                 partitions.insert(topic.id, new.iter().map(|partition| (*partition, -1)).collect());
                 after.mark_initializing(topic.id, name, &new, now_ms);
             }
@@ -145,6 +185,11 @@ impl ShareGroup {
         }
         self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         Some(Initialization { state_epoch: self.epoch, partitions })
+    }
+
+    /// Returns the most bytes that the partition lists may take in their record.
+    fn max_partitions_bytes(&self, cx: &GroupContext<'_, '_>) -> usize {
+        cx.context.max_record_bytes.saturating_sub(self.id.len() + MEMBER_RECORD_OVERHEAD_BYTES)
     }
 
     /// Records whether the share coordinator succeeded in creating the delivery state of `partitions`. After a failure,
@@ -186,7 +231,7 @@ impl ShareGroup {
     /// coordinator must store before that response is sent.
     ///
     /// # Errors
-    /// NON_EMPTY_GROUP if the group has members.
+    /// NON_EMPTY_GROUP if the group has members, and UNKNOWN_SERVER_ERROR if its partitions do not fit into a record.
     pub(crate) fn alter_offsets(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
@@ -225,6 +270,9 @@ impl ShareGroup {
                 after.mark_initializing(topic.id, &requested.topic_name, &started, now_ms);
             }
             responses.push(response);
+        }
+        if after.record_bytes() > self.max_partitions_bytes(cx) {
+            return Err(ErrorCode::UnknownServerError);
         }
         if !partitions.is_empty() {
             self.change(cx, Change::Specific(ShareChange::Partitions(after)));
@@ -269,7 +317,7 @@ impl ShareGroup {
                 to_delete.insert(topic.id, known.partitions);
                 after.deleting.insert(topic.id, name.clone());
             } else if after.deleting.contains_key(&topic.id) {
-                to_delete.insert(topic.id, (0..topic.partitions).collect());
+                to_delete.entry(topic.id).or_insert_with(|| (0..topic.partitions).collect());
             } else {
                 reject(name, "There is no offset information to delete.");
             }

@@ -5,6 +5,7 @@
 //! [`ShareGroup::apply`]: super::ShareGroup::apply
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::offsets::{StatePartitions, TopicPartitions};
 use super::{CurrentAssignment, Member, MemberMetadata, ShareGroup};
@@ -81,7 +82,7 @@ fn metadata_value(metadata: &MemberMetadata) -> ShareGroupMemberMetadataValue<'_
         rack_id: metadata.rack_id.as_deref().map(Into::into),
         client_id: metadata.client.id.as_str().into(),
         client_host: metadata.client.host.as_str().into(),
-        subscribed_topic_names: metadata.subscribed.iter().map(|topic| topic.as_str().into()).collect(),
+        subscribed_topic_names: metadata.subscribed.iter().map(Into::into).collect(),
     }
 }
 
@@ -89,7 +90,7 @@ fn metadata_of(value: &ShareGroupMemberMetadataValue<'_>) -> MemberMetadata {
     MemberMetadata {
         rack_id: value.rack_id.as_deref().map(str::to_owned),
         client: Client { id: value.client_id.to_string(), host: value.client_host.to_string() },
-        subscribed: value.subscribed_topic_names.iter().map(|topic| topic.to_string()).collect(),
+        subscribed: Arc::new(value.subscribed_topic_names.iter().map(|topic| &**topic).collect()),
     }
 }
 
@@ -185,13 +186,11 @@ impl ShareGroup {
             rack_id.as_ref().map_or(0, String::len)
                 + client.id.len()
                 + client.host.len()
-                + subscribed.iter().map(|topic| topic.len() + 2).sum::<usize>()
+                + subscribed.record_bytes()
                 + assignment_bytes(&member.current.assigned)
                 + 3 * (self.id.len() + MEMBER_BYTES)
         });
-        let known =
-            self.partitions.iter().flat_map(|known| known.initializing.values().chain(known.initialized.values()));
-        let known = known.map(|topic| 20 + topic.name.len() + 4 * topic.partitions.len());
+        let known = self.partitions.as_ref().map(StatePartitions::record_bytes);
         (members.chain(known).chain(self.targets.values().map(assignment_bytes)).sum::<usize>() + MEMBER_BYTES) as u64
     }
 }

@@ -156,17 +156,21 @@ impl GroupCoordinator {
         id: &str,
         act: impl FnOnce(&mut ShareGroup, &mut GroupContext<'_, '_>) -> T,
     ) -> Option<T> {
-        match self.groups.get_mut(id) {
-            Some(Group::Share(group)) => Some(act(group, &mut GroupContext { context, config: &self.config, step })),
-            _ => None,
-        }
+        let Some(Group::Share(group)) = self.groups.get_mut(id) else { return None };
+        let result = act(group, &mut GroupContext { context, config: &self.config, step });
+        self.update_memory_usage(id);
+        Some(result)
     }
 
     /// Adds a message for the client to the error code of a failed share group operation. A `result` of `None` means
     /// that there is no share group `id`, and becomes GROUP_ID_NOT_FOUND.
     fn with_error_message<T>(&self, id: &str, result: Option<Result<T, ErrorCode>>) -> Result<T, GroupError> {
         match result {
-            Some(result) => result.map_err(|error| GroupError(error, "The group is not empty.".to_owned())),
+            Some(Ok(value)) => Ok(value),
+            Some(Err(error @ ErrorCode::NonEmptyGroup)) => Err(GroupError(error, "The group is not empty.".to_owned())),
+            Some(Err(error)) => {
+                Err(GroupError(error, "The group's partitions exceed the maximum record size.".to_owned()))
+            }
             None => Err(GroupError(ErrorCode::GroupIdNotFound, self.share_group_not_found_message(id))),
         }
     }
@@ -185,7 +189,8 @@ impl GroupCoordinator {
         let id = &*request.group_id;
         share::check_heartbeat(request)?;
         let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
-        if names.sum::<usize>() + id.len() + consumer::MEMBER_RECORD_OVERHEAD_BYTES > context.max_record_bytes {
+        let ids = [id, &*request.member_id, request.rack_id.as_deref().unwrap_or_default(), &*client.id].map(str::len);
+        if names.chain(ids).sum::<usize>() + consumer::MEMBER_RECORD_OVERHEAD_BYTES > context.max_record_bytes {
             return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
         }
         if !self.groups.contains_key(id) {

@@ -519,7 +519,7 @@ fn max_length_instance_id_yields_valid_member_id() {
     let joined = harness.join("", Some(&name));
     harness.advance(6_000);
     let id = harness.joined(joined).member_id.into_owned();
-    assert!(id.len() <= 32_767 && id.starts_with("é"));
+    assert!(id.len() <= 512 && id.starts_with("é"));
     let synced = harness.sync(1, &id, &[(&id, b"A")]);
     assert_eq!(harness.synced(synced).0, ErrorCode::None);
     harness.restart();

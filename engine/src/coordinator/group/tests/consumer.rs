@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
+use crate::coordinator::group::consumer::records::Change;
 use crate::coordinator::group::consumer::{ClassicMetadata, MemberMetadata};
 use crate::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use crate::protocol::messages::txn_offset_commit::{
@@ -432,7 +433,7 @@ fn regex_refresh_does_not_block_heartbeats() {
     assert_eq!((mode, a.owned_count()), (LookupMode::Background, 6));
     assert!(send_heartbeat(&mut harness, &mut a).is_none(), "no second lookup starts while one is in progress");
     while lookup.advance(&harness.topics) {}
-    harness.coordinator.store_resolved_regex(lookup.finish());
+    harness.coordinator.store_resolved_regex(lookup.finish(), usize::MAX);
     for _ in 0..3 {
         assert!(send_heartbeat(&mut harness, &mut a).is_none());
     }

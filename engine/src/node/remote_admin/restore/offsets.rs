@@ -129,6 +129,7 @@ fn first_error(reply: Reply) -> i16 {
 fn refusal(code: i16) -> Option<&'static str> {
     let reasons = [
         (ErrorCode::GroupIdNotFound, "a share group has its name. Delete that group"),
+        (ErrorCode::InvalidGroupId, "the group id is too long"),
         (ErrorCode::OffsetMetadataTooLarge, "their metadata is too long. Raise offset.metadata.max.bytes"),
         (ErrorCode::InvalidCommitOffsetSize, "they are too large for __consumer_offsets. Raise its max.message.bytes"),
     ];

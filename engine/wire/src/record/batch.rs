@@ -298,6 +298,11 @@ impl<'a> BatchView<'a> {
         &self.bytes[HEADER_SIZE..]
     }
 
+    /// Returns the memory in bytes that a decompressor needs for this batch; see [`compression::decompression_bytes`].
+    pub fn decompression_bytes(&self) -> usize {
+        self.attributes().codec().map_or(0, |codec| compression::decompression_bytes(codec, self.records_section()))
+    }
+
     /// Returns an iterator over the records. Compressed records are decompressed into `plain`, which is cleared first;
     /// uncompressed records are read in place.
     ///
@@ -405,7 +410,7 @@ pub fn set_leader_epoch(batch: &mut [u8], epoch: i32) {
 }
 
 /// Sets the timestamp type and maximum timestamp, and recomputes the CRC. `batch` must be exactly one batch.
-pub(crate) fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: TimestampType, max: i64) {
+pub fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: TimestampType, max: i64) {
     let attributes = Attributes(i16::from_be_bytes(array(batch, ATTRIBUTES)));
     let attributes = attributes.with_timestamp_type(timestamp_type);
     put(batch, ATTRIBUTES, attributes.0.to_be_bytes());

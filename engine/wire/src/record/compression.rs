@@ -6,11 +6,14 @@
 //! - zstd: the frame's window of at most 128 MiB, touched only as output is produced.
 //! - Snappy: one raw block, which expands at most 22-fold.
 //!
+//! [`decompression_bytes`] predicts the last two, so that the caller can reserve them first. Each step of a
+//! decompressor consumes a limited amount of input, so even data that produces no output lets the caller yield.
+//!
 //! The formats match the Java client: gzip members; one or more Snappy streams in snappy-java ("xerial") framing, or a
 //! single raw block; one LZ4 frame of independent blocks; and zstd frames. Trailing garbage after a gzip member is
 //! rejected: Java's reader ignores it, but other clients do not, and no client sends it.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufRead, ErrorKind, Read, Write};
 
 use flate2::bufread::MultiGzDecoder;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
@@ -19,6 +22,7 @@ use zstd::zstd_safe::{CParameter, DCtx};
 
 use super::lz4::Lz4Reader;
 use super::record::{Malformed, Source};
+use super::sizes::{ZSTD_OVERHEAD_BYTES, ZstdSizes};
 
 /// How the records of a batch are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,6 +73,11 @@ impl Codec {
             Self::Zstd => 3,
         }
     }
+
+    /// Returns the memory in bytes that compressing at `level` may need, or 0 if that is no more than a few MiB.
+    pub fn compression_bytes(self, level: i32) -> usize {
+        if self == Self::Zstd && level > ZSTD_MAX_SMALL_LEVEL { ZSTD_COMPRESSOR_BYTES } else { 0 }
+    }
 }
 
 /// An error in decompressing a batch's records.
@@ -85,8 +94,19 @@ pub enum CompressionError {
     TooLarge(usize),
 }
 
-/// Size in bytes of the output buffer for streaming decompression. At most this much is produced at a time.
+/// The most bytes that one step of a decompressor produces.
 const WINDOW: usize = 32 * 1024;
+/// The most decompressed bytes that [`Stream::fill_to`] can make available at once.
+pub(super) const MAX_LOOKAHEAD: usize = 65 * 1024;
+/// The most bytes of gzip or zstd input that one step of a decompressor consumes. If they are all empty blocks with
+/// tables of their own, the step takes some milliseconds.
+const INPUT_STEP: usize = 16 * 1024;
+/// How far the input may run ahead of the output before its cost is reported: two blocks of zstd.
+const MAX_INPUT_LEAD: usize = 256 * 1024;
+/// The cost of a step whose input produces too little output, as a number of ordinary bytes.
+const IDLE_STEP_COST_BYTES: usize = 512 * 1024;
+/// How many times slower compression is than decompression.
+const COMPRESSION_COST_FACTOR: usize = 4;
 /// Maximum size of a decompression buffer that is kept for reuse with the next batch. Larger buffers are freed.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 /// Maximum size of a zstd context that is kept for reuse between batches. Large enough for the common compression
@@ -101,6 +121,10 @@ const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
 /// and 64 / 3 rounds up to 22.
 const SNAPPY_MAX_EXPANSION: usize = 22;
 
+/// The highest zstd compression level whose tables are smaller than its window of 2 MiB.
+const ZSTD_MAX_SMALL_LEVEL: i32 = 4;
+/// The memory of a zstd compressor above [`ZSTD_MAX_SMALL_LEVEL`].
+const ZSTD_COMPRESSOR_BYTES: usize = 16 * 1024 * 1024;
 /// The highest zstd compression level at which the compressor's memory use is not capped. Up to this level, zstd
 /// chooses the sizes of its internal tables, which total tens of MB.
 const ZSTD_MAX_UNCAPPED_LEVEL: i32 = 9;
@@ -122,12 +146,52 @@ pub struct Scratch {
     window: Vec<u8>,
     block: Vec<u8>,
     zstd: Option<DCtx<'static>>,
+    pub(super) limits: ValidationLimits,
+}
+
+/// Limits on the memory for validating a batch, in bytes. By default there are none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ValidationLimits {
+    /// The most output of the decompressor, which also limits its window.
+    pub max_decompressed_bytes: usize,
+    /// The largest size of the batch after recompression.
+    pub max_recompressed_bytes: usize,
+}
+
+impl Default for ValidationLimits {
+    fn default() -> Self {
+        Self { max_decompressed_bytes: usize::MAX, max_recompressed_bytes: usize::MAX }
+    }
+}
+
+/// Returns the most memory in bytes that streaming `input` through a decompressor needs, if the producer can make that
+/// large. Returns 0 for the codecs that need at most 4 MiB.
+pub fn decompression_bytes(codec: Codec, input: &[u8]) -> usize {
+    match codec {
+        Codec::None | Codec::Gzip | Codec::Lz4 => 0,
+        Codec::Snappy => SnappyReader::new(input, MAX_SNAPPY_BLOCK, &mut Vec::new()).largest_block(),
+        Codec::Zstd => ZstdSizes::of(input).memory_bytes(),
+    }
 }
 
 impl Scratch {
     /// Creates an empty scratch space. Buffers are allocated on first use.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Sets the limits for the following validations.
+    pub fn set_limits(&mut self, limits: ValidationLimits) {
+        self.limits = limits;
+    }
+
+    /// Frees the buffers that are too large to keep for the next batch.
+    pub fn trim(&mut self) {
+        if self.block.capacity() > MAX_RETAINED_BYTES {
+            self.block = Vec::new();
+        }
+        // A frame with a large window leaves a large context.
+        self.zstd.take_if(|context| context.sizeof() > MAX_RETAINED_CONTEXT_BYTES);
     }
 
     /// Returns the total capacity in bytes of the decompression buffers that are kept for reuse.
@@ -145,17 +209,11 @@ impl Scratch {
         cap: usize,
         copy: Option<Encoder>,
     ) -> Result<Stream<'a>, CompressionError> {
-        if self.block.capacity() > MAX_RETAINED_BYTES {
-            self.block = Vec::new();
-        }
-        // A frame with a large window leaves a large context.
-        if self.zstd.as_ref().is_some_and(|context| context.sizeof() > MAX_RETAINED_CONTEXT_BYTES) {
-            self.zstd = None;
-        }
-        self.window.resize(WINDOW, 0);
+        self.trim();
+        self.window.resize(MAX_LOOKAHEAD + WINDOW, 0);
         let decoder = match codec {
             Codec::None => Decoder::Plain(input),
-            Codec::Gzip => Decoder::Gzip(MultiGzDecoder::new(input)),
+            Codec::Gzip => Decoder::Gzip(MultiGzDecoder::new(SteppedInput::new(input))),
             Codec::Snappy => Decoder::Snappy(SnappyReader::new(input, cap.min(MAX_SNAPPY_BLOCK), &mut self.block)),
             Codec::Lz4 => {
                 let reader = Lz4Reader::new(input, &mut self.block);
@@ -163,7 +221,18 @@ impl Scratch {
             }
             Codec::Zstd => Decoder::Zstd(zstd_reader(&mut self.zstd, input)?),
         };
-        Ok(Stream { codec, decoder, window: &mut self.window, at: 0, filled: 0, produced: 0, cap, copy })
+        Ok(Stream {
+            codec,
+            decoder,
+            window: &mut self.window,
+            at: 0,
+            filled: 0,
+            produced: 0,
+            input_credit: MAX_INPUT_LEAD,
+            has_ended: false,
+            cap,
+            copy,
+        })
     }
 }
 
@@ -187,8 +256,8 @@ pub fn decompress(
 ) -> Result<(), CompressionError> {
     out.clear();
     let mut stream = scratch.stream(codec, input, cap, None)?;
-    while stream.fill()? {
-        out.extend_from_slice(&stream.window[..stream.filled]);
+    while !stream.has_ended {
+        stream.step_into(out)?;
     }
     Ok(())
 }
@@ -208,9 +277,9 @@ pub(super) async fn decompress_yielding(
         *out = Vec::new();
     }
     let mut stream = scratch.stream(codec, input, cap, None)?;
-    while stream.fill()? {
-        out.extend_from_slice(&stream.window[..stream.filled]);
-        on_progress(stream.filled).await;
+    while !stream.has_ended {
+        let cost = stream.step_into(out)?;
+        on_progress(cost).await;
     }
     Ok(())
 }
@@ -235,8 +304,7 @@ pub(super) async fn compress_yielding(
     let mut encoder = Encoder::new(codec, level, std::mem::take(out), usize::MAX, Some(input.len()));
     for part in input.chunks(WINDOW) {
         encoder.write(part);
-        // Compression is several times slower than decompression.
-        on_progress(part.len() * 4).await;
+        on_progress(part.len() * COMPRESSION_COST_FACTOR).await;
     }
     *out = encoder.finish().expect("the compressed output exceeded a size limit although none was set");
 }
@@ -371,7 +439,8 @@ impl Write for LimitedBuffer {
     }
 }
 
-/// A streaming decompressor that holds 32 KiB of output at a time.
+/// A streaming decompressor with an output buffer of fixed size. Only [`Stream::fill_to`] decompresses, and it can
+/// yield. The record parser reads what that method has buffered.
 pub(super) struct Stream<'a> {
     codec: Codec,
     decoder: Decoder<'a>,
@@ -379,6 +448,10 @@ pub(super) struct Stream<'a> {
     at: usize,
     filled: usize,
     produced: usize,
+    /// How many more bytes of input may be consumed without output before steps count as idle.
+    input_credit: usize,
+    /// True once all output is produced, and the trailer of the compressed data is verified.
+    has_ended: bool,
     cap: usize,
     /// A compressor that receives all decompressed data, to convert the batch to another codec. `None` if the batch is
     /// not being recompressed.
@@ -386,34 +459,78 @@ pub(super) struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Refills the output buffer with the next decompressed bytes. Returns false at the end of the stream.
-    fn fill(&mut self) -> Result<bool, CompressionError> {
+    /// Runs the decompressor once, and adds its output to the buffer. Returns the cost of the step in bytes, apart from
+    /// the cost of that output.
+    fn step(&mut self) -> Result<usize, CompressionError> {
+        let free = &mut self.window[self.filled..self.filled + WINDOW];
         let read = match &mut self.decoder {
-            Decoder::Plain(reader) => reader.read(self.window),
-            Decoder::Gzip(reader) => reader.read(self.window),
-            Decoder::Snappy(reader) => reader.read(self.window),
-            Decoder::Lz4(reader) => reader.read(self.window),
-            Decoder::Zstd(reader) => reader.read(self.window),
+            Decoder::Plain(reader) => reader.read(free),
+            Decoder::Gzip(reader) => reader.read(free),
+            Decoder::Snappy(reader) => reader.read(free),
+            Decoder::Lz4(reader) => reader.read(free),
+            Decoder::Zstd(reader) => reader.read(free),
         };
-        self.at = 0;
-        self.filled = read.map_err(|error| match error.kind() {
-            ErrorKind::FileTooLarge => CompressionError::TooLarge(self.cap),
-            _ => CompressionError::Corrupt(self.codec),
-        })?;
-        self.produced += self.filled;
+        let read = match read.map_err(|error| error.kind()) {
+            Ok(read) => read,
+            Err(ErrorKind::WouldBlock) => {
+                let is_idle = self.input_credit < INPUT_STEP;
+                self.input_credit = self.input_credit.saturating_sub(INPUT_STEP);
+                return Ok(if is_idle { IDLE_STEP_COST_BYTES } else { 0 });
+            }
+            Err(ErrorKind::FileTooLarge) => return Err(CompressionError::TooLarge(self.cap)),
+            Err(_) => return Err(CompressionError::Corrupt(self.codec)),
+        };
+        self.has_ended = read == 0;
+        self.input_credit = (self.input_credit + read).min(MAX_INPUT_LEAD);
+        self.filled += read;
+        self.produced += read;
         if self.produced > self.cap {
             return Err(CompressionError::TooLarge(self.cap));
         }
-        if let Some(copy) = &mut self.copy {
-            copy.write(&self.window[..self.filled]);
+        let Some(copy) = &mut self.copy else { return Ok(0) };
+        copy.write(&free[..read]);
+        Ok(read * COMPRESSION_COST_FACTOR)
+    }
+
+    /// Runs the decompressor once, and moves its output to `out`. Returns the whole cost of the step in bytes.
+    fn step_into(&mut self, out: &mut Vec<u8>) -> Result<usize, CompressionError> {
+        let cost = self.step()? + self.filled;
+        out.extend_from_slice(&self.window[..std::mem::take(&mut self.filled)]);
+        Ok(cost)
+    }
+
+    /// Returns true if [`Stream::fill_to`] would have nothing to do.
+    #[inline]
+    pub(super) fn has_buffered(&self, bytes: usize) -> bool {
+        self.filled - self.at >= bytes || self.has_ended
+    }
+
+    /// Decompresses until `bytes` unread bytes are in the buffer, at most [`MAX_LOOKAHEAD`], or until the data ends.
+    /// `on_progress` gets the cost of all work except the output, which the caller reports as it reads.
+    pub(super) async fn fill_to(
+        &mut self,
+        bytes: usize,
+        on_progress: &impl AsyncFn(usize),
+    ) -> Result<(), CompressionError> {
+        if self.has_buffered(bytes) {
+            return Ok(());
         }
-        Ok(self.filled > 0)
+        self.window.copy_within(self.at..self.filled, 0);
+        self.filled -= std::mem::take(&mut self.at);
+        while !self.has_buffered(bytes) {
+            let cost = self.step()?;
+            if cost > 0 {
+                on_progress(cost).await;
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if all decompressed data has been read. Reaching the end also verifies the trailer of the
     /// compressed data.
-    pub(super) fn at_end(&mut self) -> Result<bool, CompressionError> {
-        Ok(self.at == self.filled && !self.fill()?)
+    pub(super) async fn at_end(&mut self, on_progress: &impl AsyncFn(usize)) -> Result<bool, CompressionError> {
+        self.fill_to(1, on_progress).await?;
+        Ok(self.at == self.filled)
     }
 
     /// Ends decompression and returns the compressor that was recompressing the stream's output. Returns `None` if the
@@ -422,19 +539,11 @@ impl Stream<'_> {
         self.copy
     }
 
-    /// Skips up to `n` decompressed bytes, stopping at the end of the output buffer. An empty buffer is refilled first.
-    /// Returns how many of the `n` bytes are still to be skipped.
-    pub(super) fn skip_buffered(&mut self, n: u64) -> Result<u64, StreamError> {
-        if self.at == self.filled {
-            self.refill()?;
-        }
+    /// Skips the buffered bytes, but at most `n`. Returns how many of the `n` bytes are still to be skipped.
+    pub(super) fn skip_buffered(&mut self, n: u64) -> u64 {
         let skipped = n.min((self.filled - self.at) as u64);
         self.at += skipped as usize;
-        Ok(n - skipped)
-    }
-
-    fn refill(&mut self) -> Result<(), StreamError> {
-        if self.fill()? { Ok(()) } else { Err(Malformed::Truncated.into()) }
+        n - skipped
     }
 }
 
@@ -458,7 +567,7 @@ impl Source for Stream<'_> {
     #[inline]
     fn byte(&mut self) -> Result<u8, StreamError> {
         if self.at == self.filled {
-            self.refill()?;
+            return Err(Malformed::Truncated.into());
         }
         let byte = self.window[self.at];
         self.at += 1;
@@ -466,16 +575,8 @@ impl Source for Stream<'_> {
     }
 
     #[inline]
-    fn take(&mut self, mut n: u64) -> Result<(), StreamError> {
-        loop {
-            let have = (self.filled - self.at) as u64;
-            if n <= have {
-                self.at += n as usize;
-                return Ok(());
-            }
-            n -= have;
-            self.refill()?;
-        }
+    fn take(&mut self, n: u64) -> Result<(), StreamError> {
+        if self.skip_buffered(n) == 0 { Ok(()) } else { Err(Malformed::Truncated.into()) }
     }
 
     #[inline]
@@ -489,23 +590,63 @@ impl Source for Stream<'_> {
 
 enum Decoder<'a> {
     Plain(&'a [u8]),
-    Gzip(MultiGzDecoder<&'a [u8]>),
+    Gzip(MultiGzDecoder<SteppedInput<'a>>),
     Snappy(SnappyReader<'a>),
     Lz4(Lz4Reader<'a>),
-    Zstd(zstd::stream::read::Decoder<'a, &'a [u8]>),
+    Zstd(zstd::stream::read::Decoder<'a, SteppedInput<'a>>),
+}
+
+/// Compressed input that returns `WouldBlock` once after every [`INPUT_STEP`] bytes.
+struct SteppedInput<'a> {
+    rest: &'a [u8],
+    left_in_step: usize,
+}
+
+impl<'a> SteppedInput<'a> {
+    fn new(input: &'a [u8]) -> Self {
+        Self { rest: input, left_in_step: INPUT_STEP }
+    }
+}
+
+impl BufRead for SteppedInput<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.left_in_step == 0 {
+            self.left_in_step = INPUT_STEP;
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        Ok(&self.rest[..self.rest.len().min(self.left_in_step)])
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.rest = &self.rest[bytes..];
+        self.left_in_step -= bytes;
+    }
+}
+
+impl Read for SteppedInput<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = self.fill_buf()?.read(buf)?;
+        self.consume(read);
+        Ok(read)
+    }
 }
 
 fn zstd_reader<'a>(
     context: &'a mut Option<DCtx<'static>>,
     input: &'a [u8],
-) -> Result<zstd::stream::read::Decoder<'a, &'a [u8]>, CompressionError> {
+) -> Result<zstd::stream::read::Decoder<'a, SteppedInput<'a>>, CompressionError> {
     // zstd accepts empty input as zero frames, but the Java reader rejects it.
     if input.is_empty() {
         return Err(CompressionError::Corrupt(Codec::Zstd));
     }
+    // zstd would fill all of an earlier batch's larger window, which `decompression_bytes` does not count.
+    context.take_if(|context| {
+        let sizes = ZstdSizes::of(input);
+        sizes.output.min(context.sizeof()) > sizes.window + ZSTD_OVERHEAD_BYTES
+    });
     let context = context.get_or_insert_with(DCtx::create);
     // The decoder first resets the session, which an earlier batch may have left unfinished.
-    Ok(zstd::stream::read::Decoder::with_context(input, context))
+    Ok(zstd::stream::read::Decoder::with_context(SteppedInput::new(input), context))
 }
 
 pub(super) fn invalid() -> io::Error {
@@ -529,12 +670,24 @@ impl<'a> SnappyReader<'a> {
         Self { input: if framed { &input[XERIAL_HEADER..] } else { input }, framed, cap, block, at: 0 }
     }
 
-    fn next_block(&mut self) -> io::Result<()> {
+    /// Returns the decompressed size of the largest block before the first invalid one.
+    fn largest_block(mut self) -> usize {
+        let mut largest = 0;
+        while !self.input.is_empty()
+            && let Ok(block) = self.next_compressed()
+        {
+            largest = largest.max(block.map_or(0, |(_, length)| length));
+        }
+        largest
+    }
+
+    /// Consumes the next block, and returns it with its decompressed size. Returns `None` for a stream header.
+    fn next_compressed(&mut self) -> io::Result<Option<(&'a [u8], usize)>> {
         let chunk = if self.framed {
             // snappy-java accepts concatenated streams. The magic number cannot be mistaken for a valid chunk length.
             if self.input.len() >= XERIAL_HEADER && self.input.starts_with(&XERIAL_MAGIC) {
                 self.input = &self.input[XERIAL_HEADER..];
-                return Ok(());
+                return Ok(None);
             }
             let (length, rest) = self.input.split_first_chunk().ok_or_else(invalid)?;
             let length = u32::from_be_bytes(*length) as usize;
@@ -551,6 +704,11 @@ impl<'a> SnappyReader<'a> {
         if length > self.cap {
             return Err(ErrorKind::FileTooLarge.into());
         }
+        Ok(Some((chunk, length)))
+    }
+
+    fn next_block(&mut self) -> io::Result<()> {
+        let Some((chunk, length)) = self.next_compressed()? else { return Ok(()) };
         self.at = 0;
         self.block.resize(length, 0);
         let decoded = snap::raw::Decoder::new().decompress(chunk, self.block);
@@ -560,12 +718,15 @@ impl<'a> SnappyReader<'a> {
 
 impl Read for SnappyReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        // A loop, because a block may be empty.
-        while self.at == self.block.len() {
+        if self.at == self.block.len() {
             if self.input.is_empty() {
                 return Ok(0);
             }
             self.next_block()?;
+            // Let the caller yield after an empty block.
+            if self.at == self.block.len() {
+                return Err(ErrorKind::WouldBlock.into());
+            }
         }
         let n = buf.len().min(self.block.len() - self.at);
         buf[..n].copy_from_slice(&self.block[self.at..self.at + n]);

@@ -143,11 +143,12 @@ impl<'a> Lz4Reader<'a> {
 
 impl Read for Lz4Reader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.current().len() {
-            if self.ended {
-                return Ok(0);
-            }
+        if self.at == self.current().len() && !self.ended {
             self.next_block()?;
+            // Let the caller yield after an empty block.
+            if self.current().is_empty() && !self.ended {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
         }
         let n = buf.len().min(self.current().len() - self.at);
         buf[..n].copy_from_slice(&self.current()[self.at..self.at + n]);

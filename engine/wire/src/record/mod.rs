@@ -13,12 +13,13 @@ mod lz4;
 #[expect(clippy::module_inception, reason = "Kafka also uses the name `record` for both the package and the type")]
 pub mod record;
 pub mod retain;
+mod sizes;
 pub mod validate;
 mod varint;
 
 pub use batch::{Attributes, BatchError, BatchView, Batches, TimestampType, batches};
 pub use builder::BatchBuilder;
-pub use compression::{Codec, CompressionError, Scratch};
+pub use compression::{Codec, CompressionError, Scratch, ValidationLimits};
 pub use record::{Malformed, Record, Records};
 pub use retain::{BatchFilter, Retained, Unreadable};
 pub use validate::{DetachedValidated, RejectReason, Rejected, TopicRules, Validated, validate, validate_yielding};

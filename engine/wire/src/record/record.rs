@@ -12,7 +12,7 @@
 
 use thiserror::Error;
 
-use super::compression::{Stream, StreamError};
+use super::compression::{MAX_LOOKAHEAD, Stream, StreamError};
 
 /// A format error in the records section of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -257,6 +257,11 @@ fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malfo
 /// Maximum size in bytes of a record that is parsed in one go, without yielding to other tasks.
 const SHORT_RECORD: u64 = 64 * 1024;
 
+/// Enough bytes for all numeric fields of a record. The parser reads no further beyond the end of a malformed record.
+const NUMBERS_BYTES: usize = 64;
+
+const _: () = assert!(SHORT_RECORD as usize + NUMBERS_BYTES <= MAX_LOOKAHEAD);
+
 /// Reads the next record from the decompressing `stream`.
 ///
 /// It periodically passes the number of newly read bytes to `on_progress`, which may yield to other tasks. `reported`
@@ -273,11 +278,18 @@ pub(super) async fn next_record(
         on_progress(bytes as usize).await;
         *reported += bytes;
     }
+    if !stream.has_buffered(NUMBERS_BYTES) {
+        stream.fill_to(NUMBERS_BYTES, on_progress).await?;
+    }
     let end = read_end(stream)?;
-    if end - stream.position() > max_bytes {
+    let length = end - stream.position();
+    if length > max_bytes {
         return Err(StreamError::RecordTooLarge);
     }
-    if end - stream.position() <= SHORT_RECORD {
+    if length <= SHORT_RECORD {
+        if !stream.has_buffered(length as usize + NUMBERS_BYTES) {
+            stream.fill_to(length as usize + NUMBERS_BYTES, on_progress).await?;
+        }
         return read_fields(stream, end);
     }
     let record = skip_fields(stream, end, on_progress).await?;
@@ -298,6 +310,7 @@ async fn skip_fields(
     let offset_delta = stream.varint()?;
     let key = skip_nullable(stream, end, on_progress).await?;
     let value = skip_nullable(stream, end, on_progress).await?;
+    stream.fill_to(NUMBERS_BYTES, on_progress).await?;
     let header_count = stream.varint()?;
     check_header_count(header_count, stream.position(), end)?;
     for _ in 0..header_count {
@@ -315,14 +328,18 @@ async fn skip_nullable(
     end: u64,
     on_progress: &impl AsyncFn(usize),
 ) -> Result<Option<()>, StreamError> {
+    stream.fill_to(NUMBERS_BYTES, on_progress).await?;
     let Some(mut left) = nullable_length(stream.varint()?)? else { return Ok(None) };
     if left > end.saturating_sub(stream.position()) {
         return Err(Malformed::FieldLength.into());
     }
     on_progress(FIELD_COST_BYTES).await;
     while left > 0 {
+        if stream.at_end(on_progress).await? {
+            return Err(Malformed::Truncated.into());
+        }
         let bytes = left;
-        left = stream.skip_buffered(left)?;
+        left = stream.skip_buffered(left);
         on_progress((bytes - left) as usize).await;
     }
     Ok(Some(()))

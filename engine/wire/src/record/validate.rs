@@ -28,6 +28,12 @@ const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 /// be larger than the request.
 pub(crate) const MAX_RECORD_ERRORS: usize = 100;
 
+/// The largest batch that is copied to rewrite its header; see [`Validated::pending_timestamp_type`].
+const MAX_COPIED_BYTES: usize = 2 * 1024 * 1024;
+
+/// The detail of a rejection for [`super::ValidationLimits`].
+const EXCEEDS_MEMORY: &str = "the batch needs more memory than its validation may use";
+
 /// Default limit in bytes for decompressing a whole batch into memory. It does not apply to the validation of produced
 /// batches, which decompresses them piece by piece.
 pub const DEFAULT_MAX_DECOMPRESSED_BYTES: usize = 64 * 1024 * 1024;
@@ -115,6 +121,9 @@ pub struct Validated<'a> {
     pub max_timestamp: i64,
     /// Offset delta of the first record with the maximum timestamp.
     pub max_timestamp_delta: i32,
+    /// Set if the header of `batch` is still wrong, because a second copy of so large a batch would take too much
+    /// memory. The caller must apply [`batch::set_max_timestamp_and_type`] with this type to the copy that it stores.
+    pub pending_timestamp_type: Option<TimestampType>,
     /// The append time to return in the Produce response, if the topic uses LogAppendTime.
     pub log_append_time_ms: Option<i64>,
     /// The producer id, epoch and sequence range, or `None` for a non-idempotent producer.
@@ -152,6 +161,7 @@ impl Validated<'_> {
             last_offset_delta: self.last_offset_delta,
             max_timestamp: self.max_timestamp,
             max_timestamp_delta: self.max_timestamp_delta,
+            pending_timestamp_type: self.pending_timestamp_type,
             log_append_time_ms: self.log_append_time_ms,
             producer: self.producer,
             is_transactional: self.is_transactional,
@@ -241,6 +251,16 @@ pub struct Rejected {
 }
 
 impl Rejected {
+    /// Creates the rejection of a batch that may be valid, but needs too much memory.
+    pub fn for_memory() -> Self {
+        Self::without_log_start(RejectReason::MessageTooLarge, EXCEEDS_MEMORY)
+    }
+
+    /// Returns true if the batch might pass with higher [`super::ValidationLimits`].
+    pub fn is_for_memory(&self) -> bool {
+        self.detail == EXCEEDS_MEMORY
+    }
+
     /// Creates a batch rejection for which the Produce response reports -1 instead of the partition's log start offset.
     fn without_log_start(reason: RejectReason, detail: &'static str) -> Self {
         Self { reason, detail, message: None, record_errors: Vec::new(), includes_log_start: false }
@@ -281,6 +301,7 @@ impl From<CompressionError> for Rejected {
             }
             // Kafka returns UNKNOWN_SERVER_ERROR here, which is less informative. Clients retry neither error.
             CompressionError::Corrupt(_) => Self::invalid("the records cannot be decompressed"),
+            CompressionError::TooLarge(cap) if cap < usize::MAX => Self::for_memory(),
             // The client may succeed by splitting the batch.
             CompressionError::TooLarge(_) => {
                 Self::without_log_start(RejectReason::MessageTooLarge, "the records are too large when decompressed")
@@ -332,12 +353,14 @@ pub async fn validate_yielding<'a>(
     let mut validator = RecordValidator::new(&batch, rules, append);
     let section = batch.records_section();
     let max_record_bytes = if source == Codec::None { u64::MAX } else { rules.max_decompressed_record_bytes };
+    let limits = scratch.limits;
+    let max_bytes = rules.max_message_bytes.min(limits.max_recompressed_bytes);
     let bytes = match rules.compression {
         Some((target, level)) if target != source => {
             let header = batch.bytes()[..HEADER_SIZE].to_vec();
             let size = (source == Codec::None).then_some(section.len());
-            let encoder = Encoder::new(target, level, header, rules.max_message_bytes, size);
-            let mut stream = scratch.stream(source, section, usize::MAX, Some(encoder))?;
+            let encoder = Encoder::new(target, level, header, max_bytes, size);
+            let mut stream = scratch.stream(source, section, limits.max_decompressed_bytes, Some(encoder))?;
             validator.stream(&mut stream, max_record_bytes, on_progress).await?;
             Some(
                 stream
@@ -352,7 +375,7 @@ pub async fn validate_yielding<'a>(
             None
         }
         _ => {
-            let mut stream = scratch.stream(source, section, usize::MAX, None)?;
+            let mut stream = scratch.stream(source, section, limits.max_decompressed_bytes, None)?;
             validator.stream(&mut stream, max_record_bytes, on_progress).await?;
             None
         }
@@ -362,7 +385,8 @@ pub async fn validate_yielding<'a>(
         None => Cow::Borrowed(batch.bytes()),
         Some(compressed) => {
             let (target, _) = rules.compression.expect("a batch is recompressed only if the topic has a codec");
-            Cow::Owned(finish_recompressed(&batch, target, compressed.ok_or_else(too_large)?))
+            let overflow = || if max_bytes < rules.max_message_bytes { Rejected::for_memory() } else { too_large() };
+            Cow::Owned(finish_recompressed(&batch, target, compressed.ok_or_else(overflow)?))
         }
     };
     let validated = apply_timestamp(&batch, bytes, rules, append.now_ms, newest);
@@ -483,7 +507,9 @@ fn apply_timestamp<'a>(
         None => newest,
     };
     let attributes = source.attributes();
-    if attributes.timestamp_type() != rules.timestamp_type || source.max_timestamp() != newest.timestamp {
+    let is_stale = attributes.timestamp_type() != rules.timestamp_type || source.max_timestamp() != newest.timestamp;
+    let is_pending = is_stale && matches!(bytes, Cow::Borrowed(bytes) if bytes.len() > MAX_COPIED_BYTES);
+    if is_stale && !is_pending {
         batch::set_max_timestamp_and_type(bytes.to_mut(), rules.timestamp_type, newest.timestamp);
     }
     let producer = (source.producer_id() > NO_PRODUCER_ID).then(|| ProducerBatch {
@@ -498,6 +524,7 @@ fn apply_timestamp<'a>(
         last_offset_delta: source.last_offset_delta(),
         max_timestamp: newest.timestamp,
         max_timestamp_delta: newest.offset_delta,
+        pending_timestamp_type: is_pending.then_some(rules.timestamp_type),
         log_append_time_ms,
         producer,
         is_transactional: attributes.is_transactional(),
@@ -578,7 +605,7 @@ impl<'r> RecordValidator<'r> {
             self.record(index, &record);
         }
         on_progress((stream.position() - reported) as usize).await;
-        match stream.at_end()? {
+        match stream.at_end(on_progress).await? {
             true => Ok(()),
             false => Err(Rejected::invalid("unexpected bytes after the last record")),
         }

@@ -6,7 +6,7 @@ use futures_lite::future::block_on;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::super::compression::{CompressionError, compress, decompress};
+use super::super::compression::{CompressionError, compress, decompress, decompression_bytes};
 use super::super::record::Records;
 use super::super::validate::{RejectReason, validate_yielding};
 use super::*;
@@ -218,4 +218,51 @@ fn snappy_declared_length_is_not_trusted() {
     assert_eq!(decode(usize::MAX), Err(CompressionError::Corrupt(Codec::Snappy)));
     assert_eq!(decode(CAP), Err(CompressionError::Corrupt(Codec::Snappy)));
     assert!(scratch.retained() < CAP);
+}
+
+/// Validates a batch of one record whose compressed data `pad` has extended. Returns the cost that was reported.
+fn padded_costs(codec: Codec, pad: impl Fn(&[u8]) -> Vec<u8>) -> usize {
+    let mut builder = BatchBuilder::new().codec(codec);
+    builder.append(1, None, Some(b"value"), &[]);
+    let original = builder.finish();
+    let (header, section) = original.split_at(batch::HEADER_SIZE);
+    let mut bytes = [header, &pad(section)].concat();
+    batch::seal(&mut bytes);
+    let cost = Cell::new(0);
+    let on_progress = async |bytes: usize| cost.update(|cost| cost + bytes);
+    let origin = Origin::Client { produce_version: 12 };
+    let append = Append { origin, now_ms: 1, partition: &"t-0" };
+    let rules = TopicRules::default();
+    let mut scratch = Scratch::new();
+    let validation = validate_yielding(&bytes, &rules, &append, &mut scratch, &on_progress);
+    assert_eq!(block_on(validation).map(|validated| validated.record_count), Ok(1), "{codec:?}");
+    cost.get()
+}
+
+#[test]
+fn input_without_output_is_reported_as_work() {
+    const PADDING_BYTES: usize = 600_000;
+    for codec in [Codec::Gzip, Codec::Snappy, Codec::Zstd] {
+        let mut empty = Vec::new();
+        compress(codec, codec.default_level(), &[], &mut empty);
+        let padding = empty.repeat(PADDING_BYTES / empty.len());
+        assert!(padded_costs(codec, |section| [&padding, section].concat()) > PADDING_BYTES, "{codec:?}");
+        assert!(padded_costs(codec, |section| [section, &padding].concat()) > PADDING_BYTES, "{codec:?}");
+    }
+    let empty_blocks = [1, 0, 0, 0, 0].repeat(PADDING_BYTES / 5);
+    assert!(padded_costs(Codec::Lz4, |frame| [&frame[..7], &empty_blocks, &frame[7..]].concat()) > PADDING_BYTES);
+}
+
+#[test]
+fn decompression_memory_follows_the_window_and_the_output() {
+    let frame = |window_log: u8, blocks: usize| {
+        [&[0x28, 0xB5, 0x2F, 0xFD, 0, (window_log - 10) << 3][..], &[2, 0, 16, 0].repeat(blocks), &[1, 0, 0]].concat()
+    };
+    let mib = |codec, input: &[u8]| decompression_bytes(codec, input) >> 20;
+    assert_eq!(mib(Codec::Zstd, &frame(27, 1)), 0);
+    assert_eq!(mib(Codec::Zstd, &frame(27, 2_000)), 128);
+    assert_eq!(mib(Codec::Zstd, &frame(21, 2_000)), 2);
+    assert_eq!(mib(Codec::Zstd, &[frame(27, 1), frame(21, 2_000)].concat()), 128, "the first frame's buffer is reused");
+    let raw = snap::raw::Encoder::new().compress_vec(&vec![0; 5 << 20]).expect("the input is small enough");
+    assert_eq!([mib(Codec::Snappy, &raw), mib(Codec::Snappy, &raw[..100])], [5, 0]);
 }

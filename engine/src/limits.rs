@@ -14,6 +14,15 @@ pub(crate) const PROCESS_OVERHEAD_BYTES: usize = 48 << 20;
 /// of the default maximum size is below it.
 pub(crate) const MIN_OVERSIZED_BYTES: usize = 2 << 20;
 
+/// How long replication waits for the node's allowance before it exceeds `--memory`. Two nodes that replicate
+/// oversized batches to each other could otherwise wait for each other. The time is below the default
+/// `replica.lag.time.max.ms`.
+pub(crate) const MAX_REPLICATION_MEMORY_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a client or its batch may occupy the node's allowance while others wait for it. That is enough to transfer
+/// the largest request at 5 MiB/s, and less than the clients' default `request.timeout.ms`.
+pub const MAX_OVERSIZED_TURN: Duration = Duration::from_secs(20);
+
 /// The measured memory use of one idle partition, in bytes, including its entries in the in-memory cluster metadata. A
 /// broker's partition limit is the memory available for partitions divided by this value.
 pub(crate) const PARTITION_BYTES: usize = 2_750;
@@ -447,6 +456,14 @@ pub(crate) const MAX_PATTERN_VISITS: usize = 12_000_000;
 /// Time limit for matching a client's regular expression against all names. For 10,000 names an ordinary pattern takes
 /// milliseconds, but nested counted repetitions can take hours.
 pub const PATTERN_TIME: Duration = Duration::from_secs(2);
+
+/// The highest log end offset that a restore or a producer can bring about. It is half of what the readers of journals,
+/// checkpoints and indexes accept ([`is_plausible_count`]). The other half is for transaction markers, which are never
+/// refused.
+pub const MAX_LOG_END_OFFSET: i64 = 1 << 61;
+
+/// The highest offset that a follower accepts from its leader: [`MAX_LOG_END_OFFSET`] and 2^60 markers.
+pub(crate) const MAX_REPLICATED_OFFSET: i64 = MAX_LOG_END_OFFSET + (1 << 60);
 
 /// Returns true if an offset or sequence number is in `0..2^62`, so that adding to it cannot overflow. Counting that
 /// far takes 146 years at a billion per second, so a file with any other value is corrupt even if its checksum matches.

@@ -304,6 +304,12 @@ impl MemoryBudget {
         (2 * self.share_bytes()).max(MIN_OVERSIZED_BYTES)
     }
 
+    /// Returns the size in bytes above which the state of a compressor or decompressor is oversized. It is above the
+    /// window of zstd's default level, and a core has only a few such states.
+    pub(crate) fn oversized_codec_bytes(&self) -> usize {
+        2 * self.oversized_bytes()
+    }
+
     /// Returns the bytes that oversized uses and the other classes leave for this core's log tails and pooled buffers,
     /// or `None` if the node has no oversized use.
     pub(crate) fn left_for_caches(&self) -> Option<usize> {

@@ -43,6 +43,12 @@ const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
 /// sooner; the extra page faults cost about a tenth of a CPU under load.
 pub fn tune_for_limit(memory_bytes: u64) {
+    // zstd allocates its windows with the C library. By default, glibc keeps up to 64 MiB of them on each thread.
+    #[cfg(target_env = "gnu")]
+    for threshold in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        // SAFETY: `mallopt` sets a plain integer under the C library's own lock.
+        unsafe { libc::mallopt(threshold, 2 * MMAP_THRESHOLD as libc::c_int) };
+    }
     if memory_bytes < LOW_MEMORY_THRESHOLD {
         // SAFETY: the option is a plain integer that allocations and collections only read.
         unsafe { mi_option_set(PURGE_DELAY, 10) };

@@ -131,6 +131,17 @@ pub const TINY_RESPONSE: usize = 4 << 10;
 /// requests.
 pub const LARGE_REQUEST: usize = 2 << 20;
 
+/// How many bytes of an oversized request must arrive before it joins the queue for the node's allowance. A length
+/// prefix alone must not hold up other clients.
+pub const OVERSIZED_REQUEST_START: usize = 1 << 20;
+
+/// How long a client that holds the node's allowance may pause its request or leave its response unread, while others
+/// wait for that memory.
+pub const OVERSIZED_STALL: Duration = Duration::from_secs(3);
+
+/// How long a fetch without any records waits for the memory to read an oversized batch, even beyond its `max_wait_ms`.
+pub const OVERSIZED_FETCH_WAIT: Duration = Duration::from_secs(10);
+
 /// Interval between checks for idle and stalled connections.
 pub const REAPER_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::partition_change::PartitionChange;
 use super::{Context, NewTopic, topics};
+use crate::limits::MAX_LOG_END_OFFSET;
 use crate::link::field::variants;
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::BrokerValues;
@@ -184,7 +185,8 @@ fn resumed(image: &MetadataImage, PartitionId { topic_id, partition }: Partition
 
 /// Rejects values that could later overflow.
 pub(crate) fn check_pointer(pointer: &RemotePointer, epoch: i32) -> Result<(), ApiError> {
-    let offsets = [pointer.start, pointer.end, pointer.oldest.end].iter().all(|offset| (0..1 << 62).contains(offset));
+    let offsets =
+        [pointer.start, pointer.end, pointer.oldest.end].iter().all(|offset| (0..=MAX_LOG_END_OFFSET).contains(offset));
     let counts =
         pointer.sequence.max(pointer.bytes).max(pointer.oldest.bytes) < 1 << 62 && pointer.generation < 1 << 31;
     let is_valid = offsets && counts && epoch.max(pointer.end_epoch) < 1 << 30;

@@ -219,6 +219,11 @@ impl Pool {
     }
 }
 
+/// Returns the most bytes of free buffers that this core keeps for reuse.
+pub(crate) fn pool_limit() -> usize {
+    POOL.with_borrow(|pool| pool.max_bytes)
+}
+
 /// Limits this core's pool of free buffers to `bytes`, and returns any excess to the OS.
 pub(crate) fn set_pool_limit(bytes: usize) {
     POOL.with_borrow_mut(|pool| {

@@ -248,6 +248,12 @@ impl Io {
         }
     }
 
+    /// Returns true in the simulator, where code can afford checks that are too slow for production.
+    #[inline]
+    pub(crate) fn is_simulated(&self) -> bool {
+        !matches!(self.0, Backend::Uring(_))
+    }
+
     /// Returns true if code may take a shortcut that gives the same result as its general path. Always true in
     /// production. A quarter of the simulation's seeds get false, so that the general paths see every workload.
     #[inline]

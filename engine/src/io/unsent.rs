@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_lite::future;
 
 use super::{Instant, Socket, advance, is_transient};
-use crate::limits::COPIED_SLICE_BYTES;
+use crate::limits::{COPIED_SLICE_BYTES, MIN_OVERSIZED_BYTES};
 
 /// How long a write may hold shared buffers after it first had to wait.
 const MAX_SHARED_WAIT: Duration = Duration::from_millis(100);
@@ -74,10 +74,12 @@ impl Unsent {
 
 /// Replaces each chunk with a copy, so that it no longer keeps a larger shared buffer allocated. A chunk that appears
 /// several times is copied once. Returns the number of bytes copied.
+///
+/// A chunk above 2 MiB is left as it is. Such a chunk has a buffer of its own, and a copy would only double it.
 pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
     // Keep the originals alive until the end, so that no copy reuses the address of an original.
     let mut copies: BTreeMap<(usize, usize), (Bytes, Bytes)> = BTreeMap::new();
-    for chunk in chunks {
+    for chunk in chunks.into_iter().filter(|chunk| chunk.len() <= MIN_OVERSIZED_BYTES) {
         let key = (chunk.as_ptr().addr(), chunk.len());
         *chunk = copies.entry(key).or_insert_with(|| (chunk.clone(), Bytes::copy_from_slice(chunk))).1.clone();
     }

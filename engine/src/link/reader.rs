@@ -72,7 +72,7 @@ impl<'a> FrameReader<'a> {
 
     /// Reads the header of the next frame, and checks it with `max_bytes` as [`FrameReader::read`] does. Unless the frame
     /// is a keep-alive, the caller must read its body next.
-    pub(super) async fn read_accepted_header(
+    pub(crate) async fn read_accepted_header(
         &mut self,
         max_bytes: impl Fn(Sender) -> Option<usize>,
     ) -> io::Result<Header> {
@@ -89,7 +89,7 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Reads and decodes the body that follows `header`.
-    pub(super) async fn read_message<M: Field>(&mut self, header: &Header) -> io::Result<M> {
+    pub(crate) async fn read_message<M: Field>(&mut self, header: &Header) -> io::Result<M> {
         let body = self.read_body(header.body_bytes).await?;
         header.message(body).map_err(io::Error::other)
     }

@@ -199,8 +199,8 @@ impl Allowance {
     }
 
     /// Claims `bytes` ahead of the queue, for work that a holder may be waiting for, such as replication. The claim is
-    /// granted as soon as it fits into [`Allowance::max_bytes`]. If `timeout` completes first, it is granted regardless,
-    /// because the holders of two nodes can wait for each other.
+    /// granted as soon as it fits into [`Allowance::max_bytes`]. If `timeout` completes first, it is granted
+    /// regardless, because the holders of two nodes can wait for each other.
     pub(crate) async fn acquire_urgently(&self, bytes: usize, timeout: impl Future<Output = ()>) -> Permit {
         let forced = async {
             timeout.await;

@@ -37,7 +37,7 @@ use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
-use crate::memory::{self, MemoryBudget};
+use crate::memory::{self, Allowance, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
@@ -147,7 +147,7 @@ pub struct ShardRecovery {
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
-    pub(super) allowance: crate::memory::Allowance,
+    pub(super) allowance: Allowance,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }

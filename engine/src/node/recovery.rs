@@ -171,6 +171,7 @@ impl Core {
             next_name,
             self.0.failure.clone(),
         );
+        journal.arena().count_in(&self.0.memory_budget);
         let reserve = StartupReserve::from_existing(io, &dir, config.copy_limits(), file_bytes).await;
         let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
         if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {

@@ -251,6 +251,11 @@ impl<'a> DirScan<'a> {
             async || classify(io, &dir, directory, self.recovered, self.image, lost != LostJournals::None).await;
         let removed = match retry_on_exhaustion(io, "scanning a partition directory at startup", inspect).await {
             Ok(Disposition::Keep) => return Ok(()),
+            Ok(Disposition::Partition(id) | Disposition::NotInJournal(id))
+                if self.recovered.implausible.contains(&id) =>
+            {
+                return self.keep_aside(locations, id, number, directory).await;
+            }
             Ok(Disposition::Partition(id)) => return self.record_location(locations, id, number, directory).await,
             Ok(Disposition::MoveCopy(id)) => {
                 locations.moves.push((id, number));
@@ -312,6 +317,34 @@ impl<'a> DirScan<'a> {
                 "failed to delete a stray partition directory ({error}); will retry at the next startup"
             );
         }
+        Ok(())
+    }
+
+    /// Keeps the files of a partition whose checkpointed state is not plausible, and gives its new log another
+    /// directory. If the files are already in that directory, they move to the quarantine directory.
+    async fn keep_aside(
+        &self,
+        locations: &mut PartitionLocations,
+        id: PartitionId,
+        number: usize,
+        directory: &str,
+    ) -> io::Result<()> {
+        let data_dir = &self.data_dirs[number];
+        let other = data_dir.join(fallback_name(id));
+        let mut kept = data_dir.join(directory);
+        if kept == other {
+            kept = quarantine_dir(data_dir).join(format!("{directory}-{:016x}", self.io.random_u64()));
+            self.io.rename(&other, &kept).await?;
+            self.io.sync_dir(&quarantine_dir(data_dir)).await?;
+        }
+        directory::create_at(self.io, &other, id).await?;
+        tracing::error!(
+            "the checkpoint has impossible values for a partition; its files stay in {}, and the partition is \
+             recreated empty in directory {}",
+            kept.display(),
+            other.display()
+        );
+        locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::io::local::{FifoLock, Notify};
-use crate::memory::{Class, MemoryBudget, Reservation};
+use crate::memory::{Class, MemoryBudget, Permit, Reservation};
 
 /// The shares of all pools of a core.
 const ALL_SHARES: usize = 7;
@@ -23,6 +23,8 @@ pub(crate) struct MemoryPool {
 pub(crate) struct PoolMemory {
     pool: Rc<MemoryPool>,
     reservation: Reservation,
+    /// The permit of the node's allowance for an oversized buffer.
+    pub(super) permit: Option<Permit>,
 }
 
 impl MemoryPool {
@@ -30,6 +32,11 @@ impl MemoryPool {
     pub(crate) fn new(budget: &MemoryBudget, shares: usize) -> Rc<MemoryPool> {
         let (limit, queue, released) = (budget.share_bytes() * shares, FifoLock::default(), Notify::default());
         Rc::new(MemoryPool { budget: budget.clone(), shares, limit, used: Cell::new(0), queue, released })
+    }
+
+    /// Returns the core's memory budget.
+    pub(super) fn budget(&self) -> &MemoryBudget {
+        &self.budget
     }
 
     /// Returns the pool's greatest size in bytes.
@@ -41,8 +48,11 @@ impl MemoryPool {
         // Partitions and coordinators may have borrowed most of the tail cache. The pools then shrink in proportion.
         let limit = self.limit.min(self.budget.limit(Class::Remote) / ALL_SHARES * self.shares);
         (self.used.get() == 0 || self.used.get() + bytes <= limit).then(|| {
-            let mut memory =
-                PoolMemory { pool: self.clone(), reservation: self.budget.empty_reservation(Class::Remote) };
+            let mut memory = PoolMemory {
+                pool: self.clone(),
+                reservation: self.budget.empty_reservation(Class::Remote),
+                permit: None,
+            };
             memory.resize(bytes);
             memory
         })

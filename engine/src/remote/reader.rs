@@ -292,11 +292,18 @@ impl RemoteReader {
     /// Frees the blocks that have expired.
     pub(crate) fn expire(&self) {
         let now = self.client.io().now();
+        let allowance = self.pool.budget().allowance();
         let has_expired = |_: &Key, block: &mut Block| {
             if planted!(SlowConsumerMissesBlock) {
                 return block.progress != Progress::Loading && now.since(block.last_use) >= BLOCK_IDLE_TIME;
             }
-            let lifetime = if block.progress == Progress::Finished { BLOCK_IDLE_TIME } else { BLOCK_LIFETIME };
+            let is_contended = || allowance.has_waiters() && self.holds_permit(block);
+            let lifetime = match block.progress {
+                Progress::Finished if is_contended() => Duration::ZERO,
+                Progress::Finished => BLOCK_IDLE_TIME,
+                _ if is_contended() => BLOCK_PROTECTION,
+                _ => BLOCK_LIFETIME,
+            };
             block.progress != Progress::Loading && now.since(block.last_use) >= lifetime
         };
         self.blocks.borrow_mut().extract_if(.., has_expired).for_each(|(key, block)| self.discard(key, block));
@@ -409,6 +416,16 @@ impl RemoteReader {
             self.failures.borrow_mut().remove(&key);
         }
         self.end_load(key);
+        // An oversized block must not wait for the periodic expiry, because other cores may need its permit.
+        while self.with_block(key, |block| self.holds_permit(block)) == Some(true) {
+            io.sleep(MEMORY_CHECK_INTERVAL).await;
+            self.expire();
+        }
+    }
+
+    /// Returns true if `block` holds a permit of the node's allowance.
+    fn holds_permit(&self, block: &Block) -> bool {
+        block.ranges.first().is_some_and(|(_, bytes)| self.pool.budget().allowance().covers(bytes))
     }
 
     /// Records the failure of a load that started at `began`, and returns the time for the next. One damaged response
@@ -453,7 +470,8 @@ impl RemoteReader {
             let bytes: usize = ranges.iter().map(|range| range.length as usize).sum();
             // A quarter stays free, so that the loads that readers wait for rarely have to evict these blocks.
             let with_margin = bytes + self.pool.limit() / 4;
-            let fits = with_margin <= self.pool.limit() && self.waiting.get() == 0;
+            let is_oversized = bytes > self.pool.budget().oversized_bytes();
+            let fits = with_margin <= self.pool.limit() && !is_oversized && self.waiting.get() == 0;
             let Some(mut memory) = fits.then(|| self.try_reserve(with_margin, Progress::Finished)).flatten() else {
                 break;
             };
@@ -524,12 +542,21 @@ impl RemoteReader {
         object: &Entry,
         ranges: &[RemoteChecksumRange],
     ) -> Result<Vec<Bytes>, StoreError> {
+        let budget = self.pool.budget();
+        // An oversized range is loaded alone.
+        let length = ranges[0].length as usize;
+        let permit =
+            if length > budget.oversized_bytes() { Some(budget.allowance().acquire(length).await) } else { None };
         let began = self.client.io().now();
         let loaded = self.client.get_batches(&names::part(id, &object.stem, ranges[0].part), ranges).await;
         if planted!(LoadEndsWithRequest) && self.client.io().now().since(began) > Duration::from_millis(500) {
             return Err(StoreError::new(crate::io::store::StoreErrorKind::Unavailable, "the fetch has returned"));
         }
-        loaded
+        let mut loaded = loaded?;
+        if let Some(permit) = permit {
+            loaded[0] = permit.attach(std::mem::take(&mut loaded[0]));
+        }
+        Ok(loaded)
     }
 
     /// Returns the least memory that a block counts for.

@@ -129,8 +129,21 @@ impl RoundWriter {
         Ok(range_bytes.min(part_bytes - object.part.as_ref().map_or(0, |(part, _)| part.len())))
     }
 
-    /// Adds one or more whole batches to `object`, as one checksum range.
-    pub(crate) fn append(&self, object: &mut OpenObject, chunks: &[Bytes]) -> Result<(), RoundError> {
+    /// Adds one or more whole batches to `object`, as one checksum range. An oversized batch waits for a permit for its
+    /// copy, and ends the part.
+    pub(crate) async fn append(&mut self, object: &mut OpenObject, chunks: Vec<Bytes>) -> Result<(), RoundError> {
+        let budget = self.pool.budget();
+        let Some(oversized) = chunks.iter().find(|chunk| chunk.len() > budget.oversized_bytes()) else {
+            return self.copy_range(object, &chunks);
+        };
+        let permit = budget.allowance().acquire_for(oversized, oversized.len()).await;
+        self.copy_range(object, &chunks)?;
+        drop(chunks);
+        object.part.as_mut().expect("an append must be prepared").1.permit = Some(permit);
+        self.end_part(object).await
+    }
+
+    fn copy_range(&self, object: &mut OpenObject, chunks: &[Bytes]) -> Result<(), RoundError> {
         let (part, memory) = object.part.as_mut().expect("an append must be prepared");
         let (entry, position) = (&mut object.entry, part.len());
         part.reserve_exact(self.part_bytes().max(position + chunks.iter().map(Bytes::len).sum::<usize>()) - position);

@@ -22,7 +22,7 @@ use crate::io::{BYTES_PER_COST, Instant, YieldBudget};
 use crate::log::CompactionBounds;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
-use crate::memory::Loan;
+use crate::memory::{Loan, MemoryBudget};
 use crate::protocol::ErrorCode;
 use crate::record::batch::BatchView;
 use crate::record::{Scratch, batches};
@@ -260,7 +260,7 @@ impl LagReader {
         let is_aborted = batch.attributes().is_transactional() && part.aborted_transactions.iter().any(has_aborted);
         if !batch.attributes().is_control()
             && !is_aborted
-            && let Some(offset) = first_record(&batch, from, yield_budget).await
+            && let Some(offset) = first_record(&batch, from, &self.context.memory_budget, yield_budget).await
         {
             return Some(Step::Record { offset, is_decided: true });
         }
@@ -298,7 +298,7 @@ impl LagReader {
             own.any(|it| (it.first_offset..it.last_offset).contains(&batch.base_offset()))
         };
         for batch in all().filter(|batch| !batch.attributes().is_control() && !is_aborted(batch)) {
-            if let Some(offset) = first_record(&batch, from, yield_budget).await {
+            if let Some(offset) = first_record(&batch, from, &self.context.memory_budget, yield_budget).await {
                 return Some(Step::Record { offset, is_decided });
             }
         }
@@ -316,11 +316,15 @@ impl LagReader {
 }
 
 /// Returns an offset of `batch`, at or above `from`, if the batch has a record there or later.
-async fn first_record(batch: &BatchView<'_>, from: i64, yield_budget: &YieldBudget) -> Option<i64> {
+async fn first_record(
+    batch: &BatchView<'_>,
+    from: i64,
+    memory: &MemoryBudget,
+    yield_budget: &YieldBudget,
+) -> Option<i64> {
     let has_gaps = batch.record_count() <= batch.last_offset_delta();
     if !has_gaps || from <= batch.base_offset() {
         return (batch.record_count() > 0 && from <= batch.last_offset()).then(|| from.max(batch.base_offset()));
     }
-    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
-    Some(batch.first_record(&mut Scratch::new(), |_, offset| offset >= from, &work).await?.1)
+    Some(reader::find_record(batch, &mut Scratch::new(), memory, yield_budget, |_, offset| offset >= from).await?.1)
 }

@@ -440,6 +440,8 @@ pub struct ReadPart {
     pub records: Vec<Bytes>,
     /// True if records are available but not even the first batch fits within the size limit.
     pub exceeds_limit: bool,
+    /// True if the first batch is oversized and still waits for the node's allowance. Reading again continues the wait.
+    pub awaits_memory: bool,
     /// The requested offset, if its records are being loaded from the remote tier. An [`Await`] for that offset ends
     /// with the load.
     pub loading_offset: Option<i64>,
@@ -471,6 +473,7 @@ impl ReadPart {
             aborted_transactions: Vec::new(),
             records: Vec::new(),
             exceeds_limit: false,
+            awaits_memory: false,
             loading_offset: None,
             is_remote: false,
         }

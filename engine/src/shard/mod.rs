@@ -359,7 +359,10 @@ impl Shard {
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.context.io).await });
         let shard = self.clone();
-        io.spawn(Class::Background, async move { shard.housekeeper.run_housekeeping().await });
+        io.spawn(Class::Background, async move {
+            let shrink = shard.store.tails.yield_to_allowance(|| shard.housekeeper.wake());
+            futures_lite::future::or(shard.housekeeper.run_housekeeping(), shrink).await
+        });
         io.spawn(Class::Background, self.removal.clone().delete_pending());
         io.spawn(Class::Background, self.retention.clone().run_retention());
         io.spawn(Class::Background, self.housekeeper.clone().remove_leftovers());

@@ -22,6 +22,7 @@ use super::sampling::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
 use crate::io::Instant;
+use crate::limits::MAX_LOG_END_OFFSET;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
 use crate::log::partition::config::{CompactionConfig, LogConfig, Retention, TieringConfig};
@@ -62,6 +63,9 @@ pub(crate) struct Partition {
     /// no appends until then (TS17).
     has_lost_markers: bool,
 }
+
+/// The error message for a batch that would pass [`MAX_LOG_END_OFFSET`].
+const NO_OFFSETS_LEFT: &str = "The partition has reached the highest offset, 2^61. Produce to another topic.";
 
 /// The rules against which a partition's incoming batches are validated.
 pub(crate) struct BatchRules {
@@ -591,6 +595,15 @@ impl Partition {
             log_start_offset,
             details: None,
         };
+        if log.log_end_offset() + i64::from(batch.last_offset_delta) >= MAX_LOG_END_OFFSET {
+            return AppendOutcome::Completed(Produced {
+                details: Some(Box::new(RejectionDetails {
+                    record_errors: Vec::new(),
+                    message: Some(NO_OFFSETS_LEFT.to_owned()),
+                })),
+                ..Produced::rejected(ErrorCode::PolicyViolation)
+            });
+        }
         if let Some(producer) = &batch.producer {
             let incoming = IncomingBatch {
                 producer_id: producer.id,
@@ -635,7 +648,8 @@ impl Partition {
             }
         }
         let view = BatchView::parse(&batch.batch).expect("a validated batch must parse");
-        let appended = log.append(journal, &view, self.role.epoch);
+        let timestamp = batch.pending_timestamp_type.map(|timestamp_type| (timestamp_type, batch.max_timestamp));
+        let appended = log.append_with(journal, &view, self.role.epoch, 0, timestamp);
         self.sample_state.count_produced(batch.record_count, batch.batch.len());
         if batch.is_transactional {
             self.role.verifications.on_transaction_opened(view.producer_id());

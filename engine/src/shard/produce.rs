@@ -5,6 +5,7 @@
 
 mod appends;
 pub(super) mod backpressure;
+mod oversized;
 pub(super) mod queue;
 pub(super) mod rejected_batches;
 pub(super) mod timeouts;

@@ -7,10 +7,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{BYTES_COPIED_PER_COST, Instant, YieldBudget};
+use engine::limits::MAX_OVERSIZED_TURN;
 use engine::memory;
 
 use super::reader::request_memory_class;
-use super::{Connection, Connections};
+use super::{Connection, Connections, OversizedRequest};
 use crate::broker::Broker;
 use crate::client::ClientState;
 use crate::request::Concurrency;
@@ -51,6 +52,7 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
             !exceeded.iter().any(|class| STRICTLY_LIMITED.contains(class)),
             "memory classes {exceeded:?} exceed their limits"
         );
+        let is_allowance_wanted = broker.core.memory_budget().allowance().has_waiters();
         for connection in connections.list() {
             yield_budget.spend(1).await;
             connection.detect_disconnect(now);
@@ -58,6 +60,12 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
             if connection.has_timed_out(now) {
                 tracing::debug!(peer = %connection.client.peer, "closing idle or stalled connection");
                 connection.stream.shutdown();
+            } else if is_allowance_wanted && !connection.is_evicted.get() && connection.holds_up_allowance(now) {
+                connection.warn_closed(
+                    "other clients are waiting for the memory of this client's very large request or response, which \
+                     is making too little progress; raise --memory to serve several at once",
+                );
+                connection.evict();
             } else if connection.is_unread_for(limits::SHARED_RESPONSE_STALL, now) {
                 yield_budget.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
             }
@@ -150,6 +158,26 @@ impl Connections {
 }
 
 impl Connection {
+    /// Returns true if this connection has held a permit of the node's allowance for too long.
+    fn holds_up_allowance(&self, now: Instant) -> bool {
+        let is_overdue = |since: Instant| now.since(since) >= MAX_OVERSIZED_TURN;
+        let by_request = match self.oversized_request.get() {
+            None => false,
+            Some(OversizedRequest::Arriving) => self.partial_request.get().is_some_and(|it| it.has_used_its_turn(now)),
+            // A Produce request waits for disks and replicas, and has a deadline. Another request may be a long poll.
+            Some(OversizedRequest::Received(at)) => {
+                self.window.borrow().concurrency != Concurrency::Produce && is_overdue(at)
+            }
+        };
+        let is_unread = |since| is_overdue(since) || self.is_unread_for(limits::OVERSIZED_STALL, now);
+        // The records of a finished fetch can be queued behind a long poll or an unread response.
+        let is_queued = || {
+            self.stalled_since().is_some_and(is_overdue)
+                && self.window.borrow_mut().queue.iter_mut().any(|it| it.pending.holds(memory::Class::Responses))
+        };
+        by_request || self.oversized_response_since.get().is_some_and(is_unread) || is_queued()
+    }
+
     /// Returns the size of this connection's parked (blocked) request. Closing the connection would free that memory.
     /// Returns `None` if no such request is charged to the memory category `class`.
     ///

@@ -75,10 +75,22 @@ pub struct Connection {
     last_request_bytes: Cell<usize>,
     /// Whether the most recently received request holds the overdraft of its memory class.
     has_overdraft: Cell<bool>,
+    /// The state of the request that holds a permit of the node's allowance, if there is one.
+    oversized_request: Cell<Option<OversizedRequest>>,
+    /// When the writer task began to send a response that holds a permit of the node's allowance.
+    oversized_response_since: Cell<Option<Instant>>,
     /// Whether the connection has been evicted to free memory for others.
     is_evicted: Cell<bool>,
     /// End of the quota throttle period, during which no requests are read.
     muted_until: Cell<Instant>,
+}
+
+/// The progress of an oversized request. Such a request starts only when no other is in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OversizedRequest {
+    Arriving,
+    /// The request was complete at this time, and has no response yet.
+    Received(Instant),
 }
 
 /// The in-flight requests of a connection, oldest first.
@@ -116,6 +128,8 @@ pub(crate) enum CloseReason {
     Rejected(ConnectionError),
     /// A frame had an invalid length prefix.
     Frame(FrameError),
+    /// A frame of `size` bytes can never fit into the node's memory, which allows `max` bytes.
+    ExceedsMemory { size: usize, max: usize },
 }
 
 /// Authenticates an accepted connection and serves its requests until it closes.
@@ -193,6 +207,8 @@ impl Connection {
             parked: Cell::new(None),
             last_request_bytes: Cell::new(0),
             has_overdraft: Cell::new(false),
+            oversized_request: Cell::new(None),
+            oversized_response_since: Cell::new(None),
             is_evicted: Cell::new(false),
             muted_until: Cell::default(),
         }
@@ -206,6 +222,10 @@ impl Connection {
             }
             CloseReason::Rejected(error) => self.warn_closed(&error.to_string()),
             CloseReason::Frame(error) => self.warn_closed(&error.to_string()),
+            CloseReason::ExceedsMemory { size, max } => self.warn_closed(&format!(
+                "a request of {size} bytes cannot fit into this broker's memory, which allows {max} bytes; raise \
+                 --memory, or lower the client's max.request.size"
+            )),
         }
     }
 
@@ -213,7 +233,7 @@ impl Connection {
         let rejections = &self.broker.io().stats().rejections;
         match close_reason {
             CloseReason::Closed => {}
-            CloseReason::Frame(_) => rejections.size.add(1),
+            CloseReason::Frame(_) | CloseReason::ExceedsMemory { .. } => rejections.size.add(1),
             CloseReason::Rejected(error) => error.count(rejections),
         }
     }
@@ -459,6 +479,7 @@ impl Connection {
         let mut window = self.window.borrow_mut();
         window.in_flight -= 1;
         window.in_flight_bytes -= bytes;
+        self.oversized_request.set(None);
         drop(window);
         self.changed.notify();
     }
@@ -466,6 +487,9 @@ impl Connection {
     /// Writes `chunks` to the socket, as a series of writes of limited size. The timeouts that detect a client that has
     /// stopped reading apply to each write separately.
     async fn write(&self, chunks: Vec<Bytes>) -> std::io::Result<()> {
+        let budget = self.broker.core.memory_budget();
+        let is_oversized = |chunk: &Bytes| chunk.len() > budget.oversized_bytes() && budget.allowance().covers(chunk);
+        self.oversized_response_since.set(chunks.iter().any(is_oversized).then(|| self.broker.io().now()));
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
         loop {
@@ -531,6 +555,7 @@ async fn write_responses(connection: Rc<Connection>) {
         connection.client.stats.count_responses(bytes);
         let written = connection.write(chunks).await;
         connection.write_reservations.borrow_mut().clear();
+        connection.oversized_response_since.set(None);
         if close || written.is_err() {
             break;
         }

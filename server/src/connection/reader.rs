@@ -1,6 +1,7 @@
 //! Splits a connection's byte stream into request frames, without interpreting them.
 //!
-//! Invariant: memory for a frame is reserved as its bytes arrive, not up front from its length prefix.
+//! Invariant: memory for a frame is reserved as its bytes arrive, not up front from its length prefix. Only an
+//! oversized frame takes all its memory at once, from the node's allowance, after its first bytes have arrived.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -8,12 +9,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine::io::Instant;
-use engine::memory::{self, Reservation};
+use engine::limits::MAX_OVERSIZED_TURN;
+use engine::memory::{self, Permit, Reservation};
 use engine::protocol::frame::{PREFIX_BYTES, declared_size, next_frame};
 use futures_lite::future;
 
-use super::{CloseReason, Connection};
+use super::{CloseReason, Connection, OversizedRequest};
 use crate::limits;
+use crate::request::Concurrency;
 
 /// Reads length-prefixed frames from a connection.
 pub(super) struct FrameReader<'a> {
@@ -27,6 +30,8 @@ pub(super) struct FrameReader<'a> {
     was_filled: bool,
     /// Memory reserved for the frame being received.
     held: Option<Reservation>,
+    /// The permit for the frame being received, if that is oversized. It replaces the memory in `held`.
+    permit: Option<Permit>,
     /// When the first bytes of the current frame arrived.
     began: Instant,
     /// Whether the client has yet to authenticate. Requests from such a client are limited to a small fixed amount of
@@ -44,6 +49,7 @@ impl<'a> FrameReader<'a> {
             size: *limits::READ_BYTES.start(),
             was_filled,
             held,
+            permit: None,
             began,
             is_unauthenticated,
         }
@@ -68,7 +74,9 @@ impl<'a> FrameReader<'a> {
         }
         let held = self.held.take().expect("memory was reserved for the frame");
         connection.has_overdraft.set(held.has_overdraft());
-        (frame, held)
+        let Some(permit) = self.permit.take() else { return (frame, held) };
+        connection.oversized_request.set(Some(OversizedRequest::Received(connection.last_active.get())));
+        (permit.attach(frame), held)
     }
 
     /// Waits until the next frame, of at most `max` bytes, has arrived and its memory is reserved.
@@ -80,6 +88,13 @@ impl<'a> FrameReader<'a> {
                 continue;
             };
             let arrived = self.buffer.len() - PREFIX_BYTES;
+            if self.permit.is_some() {
+                if arrived >= size {
+                    return Ok(());
+                }
+                self.fill(Some(size - arrived)).await?;
+                continue;
+            }
             if arrived >= size {
                 return self.reserve(size, size).await;
             }
@@ -93,6 +108,12 @@ impl<'a> FrameReader<'a> {
                     reading_since: None,
                 }));
             }
+            if arrived >= limits::OVERSIZED_REQUEST_START
+                && size > connection.broker.core.memory_budget().oversized_bytes()
+            {
+                Box::pin(self.acquire_permit(size)).await?;
+                continue;
+            }
             // Use up the existing reservation before waiting for more memory.
             let mut reserved = self.held.as_ref().map_or(0, Reservation::bytes);
             if reserved <= arrived {
@@ -101,6 +122,49 @@ impl<'a> FrameReader<'a> {
             }
             self.fill(Some(reserved - arrived)).await?;
         }
+    }
+
+    /// Waits for the node's allowance to grant an oversized frame of `size` bytes, and moves the frame's start into a
+    /// buffer of that size.
+    async fn acquire_permit(&mut self, size: usize) -> Result<(), CloseReason> {
+        let connection = self.connection;
+        let budget = connection.broker.core.memory_budget();
+        let allowance = budget.allowance();
+        if size > allowance.max_bytes() {
+            return Err(CloseReason::ExceedsMemory { size, max: allowance.max_bytes() });
+        }
+        // The frame must not wait while it holds the permit. An earlier request may even need the allowance itself.
+        connection.admit(Concurrency::Barrier, size).await?;
+        connection.unmuted().await;
+        let mut claim = allowance.acquire(size);
+        while self.permit.is_none() {
+            let tick = async {
+                connection.memory_wait_tick().await;
+                None
+            };
+            self.permit = future::or(async { Some((&mut claim).await) }, tick).await;
+            // The client is waiting for the broker, so the connection is not idle.
+            connection.last_active.set(connection.broker.io().now());
+            if self.is_abandoned(size) {
+                return Err(CloseReason::Closed);
+            }
+        }
+        let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + size);
+        buffer.extend_from_slice(&self.buffer);
+        self.buffer = buffer;
+        self.is_buffer_large = true;
+        self.held = Some(budget.empty_reservation(request_memory_class(size)));
+        connection.partial_request.set(connection.partial_request.get().map(|body| PartialRequest { held: 0, ..body }));
+        connection.oversized_request.set(Some(OversizedRequest::Arriving));
+        Ok(())
+    }
+
+    /// Returns true if the current frame of `size` bytes will never be served, because its connection is closing.
+    fn is_abandoned(&self, size: usize) -> bool {
+        let connection = self.connection;
+        let arrived = || self.buffer.len() + connection.stream.unread_bytes();
+        let is_incomplete = connection.stream.is_peer_closed() && arrived() < PREFIX_BYTES + size;
+        is_incomplete || connection.is_evicted.get() || connection.window.borrow().writer_done
     }
 
     /// Returns the size in bytes of the next piece of a partially received request. A request is read piece by piece,
@@ -149,9 +213,7 @@ impl<'a> FrameReader<'a> {
             });
             while !future::or(grown.as_mut(), connection.memory_wait_tick()).await {
                 // Stop waiting if the client disconnected mid-request, because others may be queued behind it.
-                let arrived = || self.buffer.len() + connection.stream.unread_bytes();
-                let is_abandoned = connection.stream.is_peer_closed() && arrived() < PREFIX_BYTES + size;
-                if is_abandoned || connection.is_evicted.get() || connection.window.borrow().writer_done {
+                if self.is_abandoned(size) {
                     return Err(CloseReason::Closed);
                 }
                 if !planted!(ReservedByAnnouncement) {
@@ -292,6 +354,13 @@ impl PartialRequest {
         let missing = self.size.saturating_sub(self.arrived) as u64;
         let comes_slowly = rate < limits::SLOW_RATE && missing > rate;
         self.is_stalled(now) || self.reading(now) >= limits::EVICTION_DELAY && comes_slowly
+    }
+
+    /// Returns true if an oversized request arrives too slowly to keep others waiting for its memory.
+    pub(super) fn has_used_its_turn(&self, now: Instant) -> bool {
+        let is_paused = self.reading_since.is_some_and(|since| now.since(since) >= limits::OVERSIZED_STALL);
+        let is_slow = self.reading(now) >= limits::OVERSIZED_STALL && self.rate(now) < limits::SLOW_RATE;
+        is_paused || is_slow || self.reading(now) >= MAX_OVERSIZED_TURN
     }
 
     /// Returns true if the client has stopped sending in the middle of this request, however fast it was sending

@@ -33,6 +33,7 @@ use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, ReadP
 use super::records::{RecordMemory, prepare_remote_reads};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
+use crate::client::Client;
 use crate::limits;
 use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
@@ -233,6 +234,7 @@ impl PartitionFetch {
 /// partitions.
 struct InFlightFetch<'a> {
     broker: &'a Broker,
+    client: Rc<Client>,
     read_committed: bool,
     min_bytes: usize,
     max_bytes: usize,
@@ -289,6 +291,7 @@ impl<'a> InFlightFetch<'a> {
         let waits = groups.iter().map(|_| None).collect();
         InFlightFetch {
             broker,
+            client: context.client.clone(),
             read_committed: request.isolation_level == 1,
             min_bytes,
             max_bytes,
@@ -309,9 +312,17 @@ impl<'a> InFlightFetch<'a> {
         self.groups.iter().filter_map(of_shard).collect()
     }
 
-    /// Reads all partitions of the fetch.
+    /// Reads all partitions of the fetch. Reads again while the only records to return are an oversized batch that
+    /// waits for memory. A shard waits only briefly, because it cannot tell whether the fetch holds the memory itself.
     async fn read_all(&mut self) -> Result<(), ConnectionError> {
-        self.read(0..self.groups.len()).await
+        let deadline = self.broker.io().coarse_now() + limits::OVERSIZED_FETCH_WAIT;
+        loop {
+            self.read(0..self.groups.len()).await?;
+            let awaits_memory = self.parts.iter().any(|part| part.result.awaits_memory) && self.bytes() == 0;
+            if !awaits_memory || self.client.is_closing() || self.broker.io().now() >= deadline {
+                return Ok(());
+            }
+        }
     }
 
     /// Reads the fetched partitions, sending one concurrent request to each CPU core that owns some of them.

@@ -5,7 +5,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-const MIN_REUSED_BYTES: usize = 256 << 10;
+/// The sizes of the buffers that are reused. A larger buffer holds one huge batch, and no budget covers a spare one.
+const REUSED_BYTES: std::ops::RangeInclusive<usize> = 256 << 10..=8 << 20;
 const MAX_SPARE: usize = 2;
 
 #[derive(Debug, Default)]
@@ -30,7 +31,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 impl BufferPool {
     /// Returns an empty buffer with a capacity of `length` bytes, or at most an eighth more.
     pub(super) fn take(&self, length: usize) -> Buffer {
-        if length < MIN_REUSED_BYTES {
+        if !REUSED_BYTES.contains(&length) {
             return Buffer { bytes: Vec::with_capacity(length), pool: None };
         }
         let mut state = lock(&self.0);

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 use super::{BLOCK, Buffer, LARGEST_POOLED_CLASS, count_copy, round_up};
+use crate::memory::{MemoryBudget, Permit};
 
 /// The size of a block is at most the core's memory divided by this number.
 const MIN_BLOCKS_PER_CORE: u64 = 128;
@@ -35,6 +36,8 @@ struct Block {
     /// Owns the memory. Its length stays zero, so that only regions and slices refer to the contents.
     buffer: Buffer,
     number: u64,
+    /// Counts an oversized block against the node's allowance, whichever code keeps the block alive.
+    _permit: Option<Permit>,
 }
 
 impl Block {
@@ -64,6 +67,7 @@ struct Inner {
     /// Blocks without a region, oldest first, each with its unused range. The references are weak, so an idle arena
     /// holds no memory.
     partly_used: RefCell<Vec<(Weak<Block>, Range<usize>)>>,
+    budget: RefCell<Option<MemoryBudget>>,
 }
 
 impl Arena {
@@ -71,7 +75,18 @@ impl Arena {
     pub(crate) fn new(memory_bytes: u64) -> Arena {
         let block_bytes =
             1 << (memory_bytes / MIN_BLOCKS_PER_CORE).clamp(BLOCK as u64, 1 << LARGEST_POOLED_CLASS).ilog2();
-        Arena(Rc::new(Inner { block_bytes, next_number: Cell::new(0), partly_used: RefCell::default() }))
+        Arena(Rc::new(Inner {
+            block_bytes,
+            next_number: Cell::new(0),
+            partly_used: RefCell::default(),
+            budget: RefCell::default(),
+        }))
+    }
+
+    /// Counts oversized blocks against the allowance of `budget` from now on. The arena does not wait for that memory,
+    /// so a writer should hold a permit until it has taken its region.
+    pub(crate) fn count_in(&self, budget: &MemoryBudget) {
+        self.0.budget.replace(Some(budget.clone()));
     }
 
     /// Returns the size of an ordinary block in bytes.
@@ -90,7 +105,15 @@ impl Arena {
             }
         }
         let number = self.0.next_number.replace(self.0.next_number.get() + 1);
-        let block = Arc::new(Block { buffer: Buffer::with_capacity(bytes.max(self.0.block_bytes)), number });
+        let buffer = Buffer::with_capacity(bytes.max(self.0.block_bytes));
+        let budget = self.0.budget.borrow();
+        let permit = budget.as_ref().filter(|budget| buffer.capacity > budget.oversized_bytes()).map(|budget| {
+            let permit = budget.allowance().force(buffer.capacity);
+            let start = buffer.memory.as_ptr().addr();
+            permit.cover(start..start + buffer.capacity);
+            permit
+        });
+        let block = Arc::new(Block { buffer, number, _permit: permit });
         Region { arena: self.clone(), block, start: 0, len: 0, shared: None }
     }
 }

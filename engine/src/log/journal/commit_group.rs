@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::io::buffer::arena::{Arena, BlockId, Region};
 use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::limits::is_plausible_count;
+use crate::limits::{COMMIT_GROUP_BYTES, MIN_OVERSIZED_BYTES, is_plausible_count};
 use crate::log::PartitionId;
 use crate::protocol::Uuid;
 use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
@@ -136,7 +136,7 @@ impl Entry {
         let mut topic_id = [0; 16];
         bytes.copy_to_slice(&mut topic_id);
         let id = PartitionId { topic_id: Uuid(topic_id), partition: bytes.get_i32_le() };
-        let entry = Entry {
+        Some(Entry {
             kind,
             id,
             owner_epoch: bytes.get_u64_le(),
@@ -146,10 +146,15 @@ impl Entry {
             truncations: if version > 2 { bytes.get_u32_le() } else { 0 },
             length: bytes.get_u32_le(),
             crc: bytes.get_u32_le(),
-        };
-        let is_valid_range = (0..=entry.end_offset).contains(&entry.base_offset);
-        (is_valid_range && is_plausible_count(entry.end_offset) && is_plausible_count(entry.owner_epoch))
-            .then_some(entry)
+        })
+    }
+
+    /// Returns true if all values are within the ranges that a broker writes. Recovery must not apply any other entry.
+    /// Such an entry says nothing about the other entries of its commit group, which belong to other partitions.
+    pub(crate) fn is_plausible(&self) -> bool {
+        (0..=self.end_offset).contains(&self.base_offset)
+            && is_plausible_count(self.end_offset)
+            && is_plausible_count(self.owner_epoch)
     }
 }
 
@@ -250,6 +255,8 @@ impl CommitGroupBuilder {
         if self.region.as_ref().is_none_or(|region| region.remaining() < more) {
             // Leave space for further entries and the entry lists, so that the group does not move again at once.
             let spare = BLOCK + self.len().min(self.arena.block_bytes() / 4);
+            // A move would hold a huge batch twice, so allow for the longest entry list. Unused pages cost no memory.
+            let spare = if more > MIN_OVERSIZED_BYTES { spare + COMMIT_GROUP_BYTES } else { spare };
             let mut region = self.arena.take((self.len() + more + spare).max(self.expected_bytes));
             region.append(self.region.as_deref().unwrap_or(&[0; HEADER_BYTES]));
             self.region = Some(region);
@@ -348,6 +355,18 @@ pub(crate) enum CommitGroupError {
 }
 
 impl CommitGroup {
+    /// Reads this group back as recovery would. The simulator calls this before each write.
+    ///
+    /// # Panics
+    /// If recovery would reject the group or one of its entries, or would read something else.
+    pub(super) fn assert_readable(&self) {
+        let read =
+            CommitGroup::parse_any(&self.bytes).expect("recovery must accept every commit group that is written");
+        assert_eq!((read.position, &read.entries, &read.previous), (self.position, &self.entries, &self.previous));
+        let implausible = read.entries.iter().find(|entry| !entry.is_plausible());
+        assert_eq!(implausible, None, "recovery must accept every journal entry that is written");
+    }
+
     /// Iterates over the entries of this journal write with their payloads, without copying the payloads.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = (&Entry, Bytes)> {
         let mut at = HEADER_BYTES;

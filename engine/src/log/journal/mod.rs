@@ -603,6 +603,9 @@ impl Journal {
         };
         let next = state.open.successor();
         let group = std::mem::replace(&mut state.open, next).finish(group_position, &state.last_entries);
+        if self.io.is_simulated() {
+            group.assert_readable();
+        }
         let position = current.position;
         current.position += group.bytes.len() as u64;
         assert!(current.position <= current.end, "a commit group must fit within its journal file");

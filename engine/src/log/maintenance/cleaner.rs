@@ -17,6 +17,7 @@
 
 mod keys;
 mod throttle;
+mod unpacker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -39,10 +40,11 @@ use crate::memory::{Class, MemoryBudget};
 use crate::record::batch::{BatchView, batches, set_base_offset};
 use crate::record::control::parse_marker;
 use crate::record::retain::without_records;
-use crate::record::{BatchFilter, CompressionError, Record, Retained, Unreadable};
+use crate::record::{CompressionError, Record, Retained, Unreadable};
 use keys::OffsetMap;
 use throttle::Throttle;
 pub(crate) use throttle::ThrottleInputs;
+use unpacker::Unpacker;
 
 /// The work selected for one compaction pass over a log.
 #[derive(Debug, Clone, PartialEq)]
@@ -199,7 +201,7 @@ pub(crate) struct CompactionPass<'a> {
     rest: VecDeque<Segment>,
     transactions: TransactionTracker,
     keys: OffsetMap,
-    unpacked: BatchFilter,
+    unpacked: Unpacker,
     yield_budget: YieldBudget,
     throttle: Throttle<'a>,
     stats: CompactionStats,
@@ -344,7 +346,7 @@ impl<'a> CompactionPass<'a> {
                 context.memory.empty_reservation(Class::Compaction),
                 context.max_key_bytes,
             ),
-            unpacked: BatchFilter::default(),
+            unpacked: Unpacker::new(context.memory, context.max_batch_bytes),
             yield_budget: YieldBudget::short(context.io),
             throttle: Throttle::new(context.io, context.rate_limiter, context.traffic),
             stats: CompactionStats::default(),
@@ -445,13 +447,14 @@ impl<'a> CompactionPass<'a> {
 
     /// Adds the batch's keys to the offset map. Returns false if the map is full.
     async fn map_batch_keys(&mut self, batch: &BatchView<'_>) -> io::Result<bool> {
-        let CompactionPass { keys, unpacked, yield_budget, context, .. } = self;
+        let CompactionPass { keys, unpacked, yield_budget, .. } = self;
         let mut fits = true;
         let visit = |record: &Record<'_>, offset| {
             fits = fits && record.key.is_none_or(|key| keys.put(key, offset));
         };
         let work = async |bytes| spend(yield_budget, bytes).await;
-        let seen = unpacked.for_each(batch, context.max_batch_bytes, &work, visit).await;
+        let seen = unpacked.for_each(batch, &work, visit).await;
+        unpacked.finish_batch();
         Ok(self.skip_if_oversized(batch, seen)?.is_none() || fits)
     }
 
@@ -511,7 +514,13 @@ impl<'a> CompactionPass<'a> {
                     let cleaned = self.clean(&batch).await?;
                     self.group.is_changed |= !matches!(cleaned, CleanedBatch::Whole);
                     let at = waiting.len();
+                    // A large batch is written from where it is.
+                    let mut large = None;
                     match cleaned {
+                        CleanedBatch::Whole if batch.total_size() > SEGMENT_WRITE_BYTES => {
+                            large = Some(bytes.slice_ref(batch.bytes()));
+                        }
+                        CleanedBatch::Changed(bytes) if bytes.len() > SEGMENT_WRITE_BYTES => large = Some(bytes.into()),
                         CleanedBatch::Whole => waiting.extend_from_slice(batch.bytes()),
                         CleanedBatch::Changed(bytes) => waiting.extend_from_slice(&bytes),
                         CleanedBatch::Nothing => {}
@@ -519,16 +528,18 @@ impl<'a> CompactionPass<'a> {
                     if planted!(OffsetsChanged) && at == 0 && !waiting.is_empty() {
                         set_base_offset(&mut waiting, active.segment.end_offset);
                     }
-                    if waiting.len() >= SEGMENT_WRITE_BYTES {
-                        self.throttle.admit(waiting.len()).await?;
-                        check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
-                        append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
+                    let is_due = waiting.len() >= SEGMENT_WRITE_BYTES || large.is_some() && !waiting.is_empty();
+                    for part in is_due.then(|| Bytes::from(std::mem::take(&mut waiting))).into_iter().chain(large) {
+                        self.throttle.admit(part.len()).await?;
+                        check_free_space(self.context.io, dir, reserved + part.len() as u64).await?;
+                        append(&mut active, part, segment.received_s).await?;
                     }
+                    self.unpacked.finish_batch();
                 }
             }
             if !waiting.is_empty() {
                 check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
-                append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
+                append(&mut active, std::mem::take(&mut waiting).into(), segment.received_s).await?;
             }
         }
         if self.group.tombstones_removed > 0 {
@@ -647,7 +658,7 @@ impl<'a> CompactionPass<'a> {
             is_due = true;
         }
         let is_mapped = self.is_mapped(batch);
-        let CompactionPass { keys, group, unpacked, yield_budget, context, .. } = self;
+        let CompactionPass { keys, group, unpacked, yield_budget, .. } = self;
         let mut has_tombstone = false;
         let keep = |record: &Record<'_>, offset: i64| {
             let is_latest = record.key.is_some_and(|key| keys.latest(key).is_none_or(|latest| offset >= latest));
@@ -661,7 +672,7 @@ impl<'a> CompactionPass<'a> {
             !is_due
         };
         let work = async |bytes| spend(yield_budget, bytes).await;
-        let kept = unpacked.retain(batch, context.max_batch_bytes, &work, None, keep).await;
+        let kept = unpacked.retain(batch, &work, keep).await;
         let Some(kept) = self.skip_if_oversized(batch, kept)? else { return Ok(CleanedBatch::Whole) };
         let horizon_ms = batch.delete_horizon_ms();
         // Set the delete horizon, which schedules the removal of the batch's tombstones.
@@ -690,10 +701,9 @@ impl<'a> CompactionPass<'a> {
         let horizon_ms = self.context.now_ms.saturating_add(self.config.delete_retention_ms);
         self.group.record_horizon(Some(horizon_ms).filter(|_| schedules_pass));
         let retained = BatchView::parse(retained).map_err(invalid)?;
-        let CompactionPass { unpacked, yield_budget, context, .. } = self;
+        let CompactionPass { unpacked, yield_budget, .. } = self;
         let work = async |bytes| spend(yield_budget, bytes).await;
-        let with_delete_horizon =
-            unpacked.retain(&retained, context.max_batch_bytes, &work, Some(horizon_ms), |_, _| true).await;
+        let with_delete_horizon = unpacked.set_horizon(&retained, &work, horizon_ms).await;
         match self.skip_if_oversized(batch, with_delete_horizon)? {
             Some(Retained::Part(bytes)) => Ok(CleanedBatch::Changed(bytes)),
             other => {
@@ -719,8 +729,7 @@ async fn remove_files(io: &Io, trash: &Trash, dir: &Path, segment: Segment) -> i
 }
 
 /// Appends complete batches to the compaction output segment.
-async fn append(active: &mut ActiveSegment, batches_bytes: Vec<u8>, received_s: u32) -> io::Result<()> {
-    let bytes = Bytes::from(batches_bytes);
+async fn append(active: &mut ActiveSegment, bytes: Bytes, received_s: u32) -> io::Result<()> {
     let ends = batches(&bytes).flatten().map(|batch| (batch.base_offset(), batch.last_offset() + 1));
     let (base_offset, end_offset) = ends.fold((i64::MAX, 0), |all, batch| (all.0.min(batch.0), batch.1));
     let write = active.prepare_append(std::slice::from_ref(&bytes));

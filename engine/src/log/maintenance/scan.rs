@@ -40,7 +40,8 @@ impl Scan {
     }
 
     /// Reads the segment's next batches and verifies them against the checksums in its index. Stops before any
-    /// corruption. Returns `None` at the end of the segment.
+    /// corruption. Returns `None` at the end of the segment. The caller must have dropped the previous result, because
+    /// an oversized batch holds a permit of the node's allowance.
     ///
     /// # Errors
     /// `InvalidData` if the very next batches fail their checksum or have no index entry.
@@ -65,10 +66,16 @@ impl Scan {
         let ranges = &self.ranges[self.next..self.next + count];
         let start = first.position - first.position % BLOCK as u64;
         let end = ranges[count - 1].end_position();
+        let memory = self.opened.memory();
+        let is_oversized = first.length as usize > memory.oversized_bytes();
+        let granted = if is_oversized { Some(memory.allowance().acquire(first.length as usize).await) } else { None };
         let permit = self.opened.permit().await;
         let (bytes, _) = self.file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
         drop(permit);
-        let bytes = bytes.freeze();
+        let bytes = match granted {
+            Some(granted) => granted.attach(bytes.freeze()),
+            None => bytes.freeze(),
+        };
         let is_intact = |range: &&ChecksumRange| {
             let from = (range.position - start) as usize;
             bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc::of(bytes) == range.crc)

@@ -45,7 +45,8 @@ use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite, max_preallocated_bytes};
-use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
+use crate::record::TimestampType;
+use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch, set_max_timestamp_and_type};
 
 /// A log shared by the tasks of one core. A borrow must never be held across an await.
 pub(crate) type SharedLog = Rc<RefCell<Log>>;
@@ -730,25 +731,28 @@ impl Log {
     /// The batch normally goes to the write-ahead journal, and the caller must first check that the journal has space.
     /// While the log is bypassing the journal, the batch is queued for a direct write to the segment instead.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &BatchView<'_>, leader_epoch: i32) -> Appended {
-        self.append_received_at(journal, batch, leader_epoch, 0)
+        self.append_with(journal, batch, leader_epoch, 0, None)
     }
 
     /// Like [`Log::append`], for a batch whose retention began at `received_s`, in seconds since the Unix epoch. Zero
-    /// stands for the current time.
-    pub(super) fn append_received_at(
+    /// stands for the current time. `timestamp` is a timestamp type and a maximum timestamp to set in the stored copy.
+    pub(crate) fn append_with(
         &mut self,
         journal: &Journal,
         batch: &BatchView<'_>,
         leader_epoch: i32,
         received_s: u32,
+        timestamp: Option<(TimestampType, i64)>,
     ) -> Appended {
         let base_offset = self.log_end_offset;
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
         assert!(end_offset > base_offset, "a batch must span at least one offset");
         self.epochs.assign(leader_epoch, base_offset);
         self.append_times.truncate(base_offset);
-        self.update_producer_state(batch, base_offset);
         let complete = |bytes: &mut [u8]| {
+            if let Some((timestamp_type, max_timestamp)) = timestamp {
+                set_max_timestamp_and_type(bytes, timestamp_type, max_timestamp);
+            }
             set_base_offset(bytes, base_offset);
             set_leader_epoch(bytes, leader_epoch);
         };
@@ -762,8 +766,11 @@ impl Log {
             let entry = self.entry(EntryKind::Append, base_offset, end_offset, received_s);
             journal.append(entry, batch.bytes(), complete);
         }
-        if let Some(unflushed) = &mut self.unflushed {
-            let bytes = self.direct.as_mut().map_or_else(|| journal.share_last(size), |queue| queue.share_last(size));
+        let share = || self.direct.as_mut().map_or_else(|| journal.share_last(size), |queue| queue.share_last(size));
+        let stored = (timestamp.is_some() || self.unflushed.is_some()).then(share);
+        let rewritten = timestamp.and(stored.as_deref()).and_then(|stored| BatchView::parse(stored).ok());
+        self.update_producer_state(rewritten.as_ref().unwrap_or(batch), base_offset);
+        if let Some((unflushed, bytes)) = self.unflushed.as_mut().zip(stored) {
             unflushed.push(Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s: 0 });
         }
         self.backlog += size;

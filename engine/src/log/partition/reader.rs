@@ -5,6 +5,7 @@
 //! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
 //! plausible batch of another partition.
 
+mod oversized;
 mod pacing;
 mod read_ahead;
 #[cfg(test)]
@@ -23,18 +24,20 @@ use super::{Log, SharedLog, directory};
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::local::{FifoLock, Notify};
-use crate::io::{BYTES_PER_COST, File, Io, OpenMode, YieldBudget};
+use crate::io::{File, Io, OpenMode, YieldBudget};
 use crate::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
 use crate::log::PartitionId;
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, Segment, SegmentName, transaction_index};
-use crate::memory::{Class, MemoryBudget, Reservation};
+use crate::memory::{self, Class, MemoryBudget, Reservation};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
+use oversized::OversizedReads;
 use pacing::ReadPacer;
 use read_ahead::{Piece, ReadAhead};
 
+pub(crate) use oversized::{WaitPolicy, find_record};
 pub(crate) use read_ahead::read_sequentially;
 
 /// Maximum bytes of one core's log reads that are in flight in one data directory. It limits how long a journal write
@@ -48,6 +51,7 @@ pub(crate) struct ReadBounds {
     pub end_offset: i64,
     pub max_bytes: usize,
     pub at_least_one: bool,
+    pub wait_policy: WaitPolicy,
 }
 
 /// The result of reading a log.
@@ -57,6 +61,8 @@ pub(crate) enum ReadOutcome {
     Batches(Vec<Bytes>),
     /// Records exist, but the first batch exceeds `max_bytes`.
     TooLarge,
+    /// The first batch is oversized, and a read with [`WaitPolicy::Brief`] has not received the memory for it.
+    AwaitsMemory,
     /// The record at the requested offset is corrupt.
     Corrupt,
 }
@@ -101,6 +107,7 @@ struct Cache {
     /// A lock that allows only one very large batch to be read at a time. This bounds memory use, since no memory is
     /// reserved in advance for such reads. A batch is very large if it exceeds twice [`DISK_READ_BYTES`].
     large_reads: FifoLock,
+    oversized_reads: OversizedReads,
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
     searches: FifoLock,
@@ -178,11 +185,17 @@ impl OpenSegments {
             reads_left: Cell::new(reads),
             ended: Notify::default(),
             large_reads: FifoLock::default(),
+            oversized_reads: OversizedReads::default(),
             searches: FifoLock::default(),
             max_reads_per_disk: reads / 2,
             disks: RefCell::default(),
             read_ahead: ReadAhead::new(memory),
         }))
+    }
+
+    /// Returns the core's memory budget.
+    pub(in crate::log) fn memory(&self) -> &MemoryBudget {
+        &self.0.memory
     }
 
     /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
@@ -254,6 +267,8 @@ enum SegmentRead {
     /// The read found nothing, because compaction removed the records at the requested offset. Holds the offset at
     /// which the gap ends.
     Gap(i64),
+    /// The first batch is oversized, and the read needs a permit for this many bytes.
+    NeedsPermit(usize),
 }
 
 /// Everything needed to read one segment without borrowing the log.
@@ -280,7 +295,14 @@ pub(crate) async fn read(
     max_bytes: usize,
     at_least_one: bool,
 ) -> io::Result<ReadOutcome> {
-    read_with(io, log, opened, ReadBounds { offset, end_offset, max_bytes, at_least_one }, None).await
+    read_with(
+        io,
+        log,
+        opened,
+        ReadBounds { offset, end_offset, max_bytes, at_least_one, wait_policy: WaitPolicy::Unlimited },
+        None,
+    )
+    .await
 }
 
 /// Like [`read`], but does not read the ranges that `piece` holds from disk again.
@@ -291,14 +313,27 @@ async fn read_with(
     bounds: ReadBounds,
     piece: Option<&Piece>,
 ) -> io::Result<ReadOutcome> {
-    let ReadBounds { mut offset, end_offset, max_bytes, at_least_one } = bounds;
+    let ReadBounds { mut offset, end_offset, max_bytes, at_least_one, wait_policy } = bounds;
     if offset >= end_offset {
         return Ok(ReadOutcome::Batches(Vec::new()));
     }
     if max_bytes == 0 && !at_least_one {
         return Ok(ReadOutcome::TooLarge);
     }
+    let mut needed_bytes = None;
     while offset < end_offset {
+        // Wait here, where the read holds none of the core's permits for disk reads.
+        let mut granted = None;
+        if let Some(bytes) = needed_bytes.take() {
+            let position = (log.borrow().id, offset);
+            let permit = opened.0.oversized_reads.acquire(io, opened.memory(), position, bytes, wait_policy).await;
+            let Some(permit) = permit else { return Ok(ReadOutcome::AwaitsMemory) };
+            granted = Some((permit, bytes));
+            // The caller reports the deletion. The next segment must not be read in place of the deleted one.
+            if offset < log.borrow().log_start_offset() {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+        }
         let visible_end = {
             let log = log.borrow();
             if log.corrupt_range_at(offset).is_some() {
@@ -332,7 +367,7 @@ async fn read_with(
             continue;
         };
         let name = disk.segment.name();
-        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, piece).await {
+        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, piece, granted).await {
             // The segment was replaced by compaction or deleted by retention.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
                 if offset < log.borrow().log_start_offset() {
@@ -340,6 +375,7 @@ async fn read_with(
                 }
             }
             Ok(SegmentRead::Gap(end)) => offset = end,
+            Ok(SegmentRead::NeedsPermit(bytes)) => needed_bytes = Some(bytes),
             Ok(SegmentRead::Found(found)) => return Ok(found),
             Err(error) => return Err(error),
         }
@@ -509,8 +545,9 @@ impl DiskRead {
         opened: &OpenSegments,
         bounds: ReadBounds,
         piece: Option<&Piece>,
+        granted: Option<(memory::Permit, usize)>,
     ) -> io::Result<SegmentRead> {
-        let ReadBounds { offset, end_offset, max_bytes, at_least_one } = bounds;
+        let ReadBounds { offset, end_offset, max_bytes, at_least_one, .. } = bounds;
         let offset = offset.max(self.segment.base_offset);
         // Compaction has removed whole segments, and this one begins beyond the requested offsets.
         if offset >= end_offset {
@@ -524,6 +561,14 @@ impl DiskRead {
         let mut loaded: Vec<_> =
             piece.iter().flat_map(|piece| piece.matching(self.segment.name(), ranges)).map(Some).collect();
         if let missing @ [first, ..] = &ranges[loaded.len()..] {
+            // A range of this size is one batch, and is read alone.
+            let length = first.length as usize;
+            let permit = match granted {
+                _ if length <= opened.memory().oversized_bytes() => None,
+                _ if length > max_bytes && !at_least_one => return Ok(SegmentRead::Found(ReadOutcome::TooLarge)),
+                Some((permit, bytes)) if bytes >= length => Some(permit),
+                _ => return Ok(SegmentRead::NeedsPermit(length)),
+            };
             let disk = opened.disk_of(&self.dir);
             let _in_flight = disk.bytes.acquire(total_length(missing)).await;
             let is_large = first.length as usize > 2 * DISK_READ_BYTES;
@@ -531,7 +576,10 @@ impl DiskRead {
             let (start, len) = aligned_span(missing);
             let began = io.now();
             // An unreadable block fails its range's checksum, like any other corruption.
-            let bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
+            let mut bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
+            if let Some(permit) = permit {
+                bytes = permit.attach(bytes);
+            }
             disk.pacer.record(len, io.now().since(began));
             loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
         }
@@ -589,6 +637,9 @@ fn verified(bytes: &Bytes, start: u64, range: &ChecksumRange) -> Option<Bytes> {
 /// CRC.
 pub(crate) async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]) -> io::Result<Vec<bool>> {
     let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(Vec::new()) };
+    if ranges.len() == 1 && first.length as usize > DISK_READ_BYTES {
+        return Ok(vec![oversized::verify_in_pieces(io, file, first).await?]);
+    }
     let start = first.position - first.position % BLOCK as u64;
     let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((last.end_position() - start) as usize)).await?;
     let is_intact = |range: &ChecksumRange| {
@@ -664,7 +715,9 @@ pub(crate) async fn find_by_time(
             return Ok(None);
         }
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)).flatten() {
-            if let Some(found) = first_in_batch(&batch, target, start, &mut scratch, &yield_budget).await {
+            if let Some(found) =
+                first_in_batch(&batch, target, start, &mut scratch, opened.memory(), &yield_budget).await
+            {
                 return Ok(Some(found));
             }
             offset = batch.last_offset() + 1;
@@ -745,7 +798,8 @@ pub(crate) async fn greatest_timestamp(
         };
         offset = end_offset;
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)).flatten() {
-            greatest = greatest.max(greatest_in_batch(&batch, start, &mut scratch, &yield_budget).await);
+            greatest =
+                greatest.max(greatest_in_batch(&batch, start, &mut scratch, opened.memory(), &yield_budget).await);
             offset = batch.last_offset() + 1;
         }
     }
@@ -757,6 +811,7 @@ pub(crate) async fn greatest_in_batch(
     batch: &BatchView<'_>,
     start: i64,
     scratch: &mut Scratch,
+    memory: &MemoryBudget,
     yield_budget: &YieldBudget,
 ) -> Option<i64> {
     if batch.last_offset() < start || batch.record_count() == 0 {
@@ -770,8 +825,7 @@ pub(crate) async fn greatest_in_batch(
         greatest.set(greatest.get().max((offset >= start).then_some(timestamp)));
         false
     };
-    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
-    batch.first_record(scratch, visit, &work).await;
+    find_record(batch, scratch, memory, yield_budget, visit).await;
     greatest.get()
 }
 
@@ -829,6 +883,7 @@ pub(crate) async fn first_in_batch(
     target: i64,
     start: i64,
     scratch: &mut Scratch,
+    memory: &MemoryBudget,
     yield_budget: &YieldBudget,
 ) -> Option<TimedOffset> {
     if batch.max_timestamp() < target {
@@ -843,8 +898,7 @@ pub(crate) async fn first_in_batch(
         });
     }
     let wanted = |timestamp, offset| timestamp >= target && offset >= start;
-    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
-    let (timestamp, offset) = batch.first_record(scratch, wanted, &work).await?;
+    let (timestamp, offset) = find_record(batch, scratch, memory, yield_budget, wanted).await?;
     Some(TimedOffset { timestamp, offset, leader_epoch })
 }
 

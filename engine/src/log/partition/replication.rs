@@ -85,7 +85,7 @@ impl Log {
             "{}: a replicated batch must start at the log end offset",
             self.name
         );
-        self.append_received_at(journal, batch, epoch, received_s);
+        self.append_with(journal, batch, epoch, received_s, None);
     }
 
     /// Removes the entries of the log's leader epoch history that start at or after `offset`, where the next batch will

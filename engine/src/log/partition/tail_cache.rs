@@ -169,6 +169,25 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
+    /// Returns the total size of the cached blocks that are larger than `bytes`.
+    pub(crate) fn bytes_in_blocks_above(&self, bytes: usize) -> usize {
+        self.blocks.keys().map(|block| block.bytes).filter(|size| *size > bytes).sum()
+    }
+
+    /// Evicts the buffers in blocks that are larger than `bytes`, whatever their age, unless they are pinned.
+    pub(crate) fn evict_blocks_above(&mut self, bytes: usize, log_of: impl Fn(PartitionId) -> Option<SharedLog>) {
+        if self.bytes_in_blocks_above(bytes) == 0 {
+            return;
+        }
+        for index in (0..self.held.len()).rev() {
+            if self.held[index].block.is_some_and(|block| block.bytes > bytes) {
+                let held = self.held.remove(index).expect("the index is within the queue");
+                self.bytes -= held.bytes + leave_block(&mut self.blocks, held.block);
+                self.try_release(held, &log_of);
+            }
+        }
+    }
+
     /// Removes the batches of deleted partitions from the cache, a portion per call. Returns the `from` for the next
     /// call, or `None` when finished.
     ///

@@ -131,15 +131,26 @@ impl AppendTimes {
 
     /// Returns `None` if the data is malformed.
     pub(in crate::log) fn decode(bytes: &mut &[u8]) -> Option<AppendTimes> {
+        AppendTimes::decode_unchecked(bytes).filter(AppendTimes::is_plausible)
+    }
+
+    /// Like [`AppendTimes::decode`], but also returns an index that is not plausible.
+    pub(super) fn decode_unchecked(bytes: &mut &[u8]) -> Option<AppendTimes> {
         let (end, markers_end) = (bytes.try_get_i64_le().ok()?, bytes.try_get_i64_le().ok()?);
         let count = bytes.try_get_u32_le().ok()?;
         let span = |_| {
             let offset = bytes.try_get_i64_le().ok()?;
             let (first_s, last_s) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
-            (first_s <= last_s && offset < end).then_some(TimeSpan { offset, first_s, last_s })
+            Some(TimeSpan { offset, first_s, last_s })
         };
         let spans: Vec<TimeSpan> = (0..count).map(span).collect::<Option<_>>()?;
-        spans.is_sorted_by(|span, next| span.offset < next.offset).then_some(AppendTimes { spans, end, markers_end })
+        Some(AppendTimes { spans, end, markers_end })
+    }
+
+    /// Returns true if the spans are in order, and none is empty.
+    pub(super) fn is_plausible(&self) -> bool {
+        self.spans.iter().all(|span| span.first_s <= span.last_s && span.offset < self.end)
+            && self.spans.is_sorted_by(|span, next| span.offset < next.offset)
     }
 }
 

@@ -231,7 +231,11 @@ impl Checkpoint {
         logs: impl Iterator<Item = &'a LogCheckpoint>,
         removed: &[PartitionId],
     ) -> io::Result<()> {
+        let previous_crc = self.last_crc;
         let frame = self.encode(start, logs, removed).await;
+        if self.io.is_simulated() {
+            self.assert_readable(&frame, previous_crc);
+        }
         let files = self.files.clone().expect("a full checkpoint must be written before an incremental one");
         for file in files {
             file.write_durable_at(self.position, frame.clone()).await?;
@@ -239,6 +243,15 @@ impl Checkpoint {
         self.position += frame.len() as u64;
         self.index += 1;
         Ok(())
+    }
+
+    /// Reads the next frame back as recovery would, and panics if recovery would reject it or one of its logs.
+    fn assert_readable(&self, bytes: &[u8], previous_crc: u32) {
+        let contents = frame(&self.dir, bytes, self.generation, self.index, previous_crc)
+            .and_then(|frame| apply(None, frame.head, frame.body, self.generation))
+            .expect("recovery must accept every checkpoint that is written");
+        let implausible = contents.logs.values().find(|log| !log.is_plausible());
+        assert_eq!(implausible, None, "recovery must accept every log that is written to a checkpoint");
     }
 
     /// Encodes one checkpoint write (a snapshot or an incremental update), padded to the block size. Yields

@@ -136,6 +136,7 @@ impl LogCheckpoint {
     }
 
     /// Decodes one log's state from checkpoint data in format `version`. Returns `None` if the data is malformed.
+    /// The caller must check [`LogCheckpoint::is_plausible`].
     pub(super) fn decode(bytes: &mut &[u8], version: u16) -> Option<LogCheckpoint> {
         let mut topic_id = [0; 16];
         bytes.try_copy_to_slice(&mut topic_id).ok()?;
@@ -162,14 +163,8 @@ impl LogCheckpoint {
         };
         let append_times = match flags & HAS_APPEND_TIMES {
             0 => AppendTimes::default(),
-            _ => AppendTimes::decode(bytes)?,
+            _ => AppendTimes::decode_unchecked(bytes)?,
         };
-        if !is_plausible_count(log_start_offset)
-            || !is_plausible_count(drained_end_offset)
-            || !is_plausible_count(owner_epoch)
-        {
-            return None;
-        }
         Some(LogCheckpoint {
             id,
             owner_epoch,
@@ -185,6 +180,17 @@ impl LogCheckpoint {
             committed,
             append_times,
         })
+    }
+
+    /// Returns true if all values are within the ranges that a broker writes. Recovery must not use any other state,
+    /// because arithmetic on it could overflow. The other logs of the same checkpoint are not affected.
+    pub(crate) fn is_plausible(&self) -> bool {
+        is_plausible_count(self.log_start_offset)
+            && is_plausible_count(self.drained_end_offset)
+            && is_plausible_count(self.owner_epoch)
+            && self.segments.iter().all(Segment::is_plausible)
+            && self.corrupt_ranges.iter().all(|(from, to)| is_plausible_count(*from) && is_plausible_count(*to))
+            && self.append_times.is_plausible()
     }
 
     /// Replaces this log state with the one from a `later` checkpoint update. Producer state is merged instead of

@@ -13,6 +13,9 @@
 //! - The same applies if the end of the journal is missing. That is detectable because each file's header records its
 //!   length and whether another file follows.
 //!
+//! A correct checksum with implausible values concerns one log, not the frame that the log shares with others. That
+//! partition is suspended, and its files are kept.
+//!
 //! Everything read is flushed before it is used, because after a process is killed its data may exist only in the
 //! device's cache.
 //!
@@ -30,7 +33,7 @@ use bytes::Bytes;
 use crate::io::buffer::Buffer;
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
-use crate::limits::COMMIT_GROUP_BYTES;
+use crate::limits::{COMMIT_GROUP_BYTES, is_plausible_count};
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{
     CommitGroup, CommitGroupPosition, Entry, EntryKind, FILE_GROUPS_START, FileHeader, FileSpan, Lineage,
@@ -125,6 +128,9 @@ pub(crate) struct Recovered {
     /// True if a journal write is corrupt and recovery cannot tell which partitions it affected. `logs` may then be
     /// incomplete: a partition whose first records were in that write may be missing from it.
     pub has_unknown_loss: bool,
+    /// The partitions whose checkpointed state is not plausible. Each is in `logs` as an empty, suspended log, which
+    /// must not use the partition's directory.
+    pub implausible: BTreeSet<PartitionId>,
     /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
     /// Used to detect a wrong system clock at startup.
     pub clock_s: u32,
@@ -315,12 +321,39 @@ pub(crate) fn combine(mut scans: Vec<JournalScan>) -> Recovered {
     for id in found.keys() {
         records.entry(*id).or_insert_with(|| LogCheckpoint::new(*id));
     }
-    for (id, record) in records {
-        let entries = found.remove(&id).unwrap_or_default();
+    for (id, mut record) in records {
+        let mut entries = found.remove(&id).unwrap_or_default();
+        if !record.is_plausible() {
+            recovered.implausible.insert(id);
+        }
+        discard_implausible(&mut record, &mut entries);
         let log = replay(record, entries, &gaps.remove(&id).unwrap_or_default());
         recovered.logs.insert(id, log);
     }
     recovered
+}
+
+/// Suspends a log whose checkpointed state or journal entries are not plausible. Drops the implausible entries, or the
+/// whole log if its state is implausible.
+fn discard_implausible(record: &mut LogCheckpoint, entries: &mut Vec<RecoveredEntry>) {
+    let is_usable = |found: &RecoveredEntry| found.entry.is_plausible();
+    let is_current = |found: &&RecoveredEntry| found.entry.owner_epoch >= record.owner_epoch;
+    if !record.is_plausible() || !entries.iter().filter(is_current).all(is_usable) {
+        tracing::error!(
+            partition_id = %record.id.to_id_string(),
+            "the journal (write-ahead log) or its checkpoint has impossible values for this partition, although the \
+             checksum is correct. The partition rejects produce requests, and its files are kept; other partitions \
+             are not affected. See server/docs/recovery.md before you start the broker with --accept-loss"
+        );
+        record.suspended = true;
+    }
+    entries.retain(is_usable);
+    if !record.is_plausible() {
+        // The new log must outrank the old entries if this startup is interrupted.
+        let epochs = entries.drain(..).map(|found| found.entry.owner_epoch).chain([record.owner_epoch]);
+        let owner_epoch = epochs.filter(|epoch| is_plausible_count(*epoch)).max().unwrap_or(0);
+        *record = LogCheckpoint { owner_epoch, suspended: true, ..LogCheckpoint::new(record.id) };
+    }
 }
 
 /// The files of one journal, divided into those that recovery must replay and those that it does not need.

@@ -14,6 +14,7 @@ pub(crate) mod offset_index;
 pub(crate) mod producer_snapshot;
 pub(crate) mod transaction_index;
 pub(crate) mod trash;
+mod write_content;
 
 use std::cell::Cell;
 use std::io;
@@ -22,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
+use self::write_content::WriteContent;
 use crate::io::buffer::{BLOCK, Buffer, round_down, round_up};
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::{DiskSpace, File, Io, OpenMode};
@@ -194,7 +196,8 @@ impl Segment {
         }
     }
 
-    /// Decodes a segment's metadata from a checkpoint. Returns `None` if it is malformed.
+    /// Decodes a segment's metadata from a checkpoint. Returns `None` if it is malformed. The caller must check
+    /// [`Segment::is_plausible`].
     ///
     /// `has_v5_fields` is true for checkpoint format 5 and later. That format added the segment's compaction count,
     /// receive time and delete horizon.
@@ -215,7 +218,7 @@ impl Segment {
         let flags = bytes.try_get_u8().ok()?;
         (segment.sealed, segment.has_excess) = (flags & IS_SEALED != 0, flags & HAS_EXCESS != 0);
         if flags & HAS_OPEN_RANGE != 0 {
-            segment.open_range = Some(ChecksumRange::decode(bytes)?);
+            segment.open_range = Some(ChecksumRange::decode_unchecked(bytes)?);
             bytes.advance(ENTRY_BYTES);
         }
         segment.producers = match flags & (NO_PRODUCERS | HAS_PRODUCERS) {
@@ -223,13 +226,15 @@ impl Segment {
             NO_PRODUCERS => SavedProducers::None,
             _ => SavedProducers::InFile(bytes.try_get_u32_le().ok()?),
         };
-        segment.is_plausible().then_some(segment)
+        Some(segment)
     }
 
     /// Returns true if all values are within the ranges that a broker can write. Later arithmetic on offsets and sizes
     /// relies on this check.
-    fn is_plausible(&self) -> bool {
-        let is_within = |range: ChecksumRange| range.end_position() <= self.size && range.end_offset <= self.end_offset;
+    pub(super) fn is_plausible(&self) -> bool {
+        let is_within = |range: ChecksumRange| {
+            range.is_plausible() && range.end_position() <= self.size && range.end_offset <= self.end_offset
+        };
         is_plausible_count(self.base_offset)
             && is_plausible_count(self.end_offset)
             && self.size <= MAX_PLAUSIBLE_BYTES
@@ -366,23 +371,17 @@ impl ActiveSegment {
             previous.map_or((self.segment.size, self.allocated), |it| (it.added.end, it.allocated()));
         let partial = self.partial_block(previous);
         let len = partial.len() + chunks.iter().map(Bytes::len).sum::<usize>();
-        let bytes = image.unwrap_or_else(|| {
-            let mut buffer = Buffer::with_capacity(round_up(len));
-            buffer.extend_from_slice(partial);
-            chunks.iter().for_each(|chunk| buffer.extend_from_slice(chunk));
-            buffer.pad_to_block();
-            buffer.freeze()
-        });
-        assert_eq!(bytes.len(), round_up(len), "a segment write must cover exactly the blocks of its batches");
+        let content = image.map_or_else(|| WriteContent::new(partial, chunks, len), WriteContent::Aligned);
+        assert_eq!(content.disk_bytes(), round_up(len), "a segment write must cover exactly the blocks of its batches");
         let position = size - partial.len() as u64;
         SegmentWrite {
             file: self.file.clone(),
             allocated_before: allocated,
-            growth: self.growth(allocated, position + bytes.len() as u64),
+            growth: self.growth(allocated, position + round_up(len) as u64),
             position,
             added: size..position + len as u64,
-            partial: bytes[round_down(len)..len].to_vec(),
-            bytes,
+            partial: content.partial_block(len),
+            content,
         }
     }
 
@@ -633,7 +632,7 @@ pub(crate) struct SegmentWrite {
     growth: Option<Preallocation>,
     position: u64,
     added: Range<u64>,
-    bytes: Bytes,
+    content: WriteContent,
     partial: Vec<u8>,
 }
 
@@ -645,7 +644,7 @@ impl SegmentWrite {
 
     /// Returns the size of the write in bytes, including the rewritten first block and the padding.
     pub(crate) fn disk_bytes(&self) -> usize {
-        self.bytes.len()
+        self.content.disk_bytes()
     }
 
     /// Returns the file position up to which disk space is allocated once the write has run.
@@ -656,7 +655,10 @@ impl SegmentWrite {
     /// Allocates space and writes the batches, without flushing.
     pub(crate) async fn run(&self) -> io::Result<()> {
         self.allocate_space().await?;
-        self.file.write_at(self.position, self.bytes.clone()).await
+        for (start, piece) in self.content.pieces() {
+            self.file.write_at(self.position + start, piece).await?;
+        }
+        Ok(())
     }
 
     /// Writes the batches to the segment file and flushes them, in one operation.
@@ -665,11 +667,18 @@ impl SegmentWrite {
     /// repeated without the flush. An error is returned even if that second write succeeds.
     pub(crate) async fn run_durable(&self) -> io::Result<()> {
         self.allocate_space().await?;
-        let Err(error) = self.file.write_durable_at(self.position, self.bytes.clone()).await else { return Ok(()) };
+        for (start, piece) in self.content.pieces() {
+            self.write_durably(self.position + start, piece).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_durably(&self, position: u64, piece: Bytes) -> io::Result<()> {
+        let Err(error) = self.file.write_durable_at(position, piece.clone()).await else { return Ok(()) };
         if DiskFault::classify(&error) != DiskFault::Flush {
             return Err(error);
         }
-        match self.file.write_at(self.position, self.bytes.clone()).await {
+        match self.file.write_at(position, piece).await {
             Err(write_error) if DiskFault::is_file_error(&write_error) => Err(write_error),
             _ => Err(error),
         }

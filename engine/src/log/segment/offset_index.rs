@@ -73,21 +73,30 @@ impl ChecksumRange {
 
     /// Decodes the index entry at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<ChecksumRange> {
+        ChecksumRange::decode_unchecked(bytes).filter(ChecksumRange::is_plausible)
+    }
+
+    /// Like [`ChecksumRange::decode`], but also returns an entry that is not plausible.
+    pub(super) fn decode_unchecked(bytes: &[u8]) -> Option<ChecksumRange> {
         let entry = bytes.get(..ENTRY_BYTES)?;
         let (mut body, mut crc) = entry.split_at(ENTRY_BYTES - 4);
         if crc::of(body) != crc.get_u32_le() {
             return None;
         }
-        let range = ChecksumRange {
+        Some(ChecksumRange {
             base_offset: body.get_i64_le(),
             end_offset: body.get_i64_le(),
             position: body.get_u64_le(),
             length: body.get_u32_le(),
             crc: body.get_u32_le(),
             max_timestamp: body.get_i64_le(),
-        };
-        let has_end = range.position.checked_add(range.length.into()).is_some();
-        (has_end && is_plausible_count(range.base_offset) && is_plausible_count(range.end_offset)).then_some(range)
+        })
+    }
+
+    /// Returns true if the offsets and the position are within the ranges that a broker writes.
+    pub(super) fn is_plausible(&self) -> bool {
+        let has_end = self.position.checked_add(self.length.into()).is_some();
+        has_end && is_plausible_count(self.base_offset) && is_plausible_count(self.end_offset)
     }
 }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::{RemoteReader, SEARCH_OFFSET};
 use crate::io::YieldBudget;
+use crate::io::local::Sender;
 use crate::io::store::StoreError;
 use crate::log::PartitionId;
 use crate::log::partition::reader::{TimedOffset, first_in_batch, greatest_in_batch};
@@ -33,10 +34,18 @@ impl RemoteReader {
                 for range in index.ranges_from(next).iter().filter(|range| range.max_timestamp >= target) {
                     let _memory = self.reserve(range.length as usize, || false).await;
                     let bytes = self.get(id, &object, &[*range]).await?.remove(0);
-                    let _turn = self.decompression.lock().await;
+                    let _turn = self.turn_to_decompress(&bytes).await;
                     let mut scratch = Scratch::new();
                     for batch in batches(&bytes).flatten().filter(|batch| batch.last_offset() >= offsets.start) {
-                        let found = first_in_batch(&batch, target, offsets.start, &mut scratch, &yield_budget).await;
+                        let found = first_in_batch(
+                            &batch,
+                            target,
+                            offsets.start,
+                            &mut scratch,
+                            self.pool.budget(),
+                            &yield_budget,
+                        )
+                        .await;
                         if let Some(found) = found {
                             return Ok(Some(found).filter(|found| found.offset < offsets.end));
                         }
@@ -76,16 +85,24 @@ impl RemoteReader {
                     }
                     let _memory = self.reserve(range.length as usize, || false).await;
                     let bytes = self.get(id, &object, &[*range]).await?.remove(0);
-                    let _turn = self.decompression.lock().await;
+                    let _turn = self.turn_to_decompress(&bytes).await;
                     let mut scratch = Scratch::new();
                     for batch in batches(&bytes).flatten() {
-                        greatest = greatest.max(greatest_in_batch(&batch, start, &mut scratch, &yield_budget).await);
+                        greatest = greatest.max(
+                            greatest_in_batch(&batch, start, &mut scratch, self.pool.budget(), &yield_budget).await,
+                        );
                     }
                 }
             }
             Ok(greatest)
         };
         self.record_search(id, pointer, search).await
+    }
+
+    /// Waits until no other search decompresses. An oversized range does not wait, because the other search may be
+    /// waiting for the permit of that range.
+    async fn turn_to_decompress(&self, range: &[u8]) -> Option<Sender<()>> {
+        if self.pool.budget().allowance().covers(range) { None } else { Some(self.decompression.lock().await) }
     }
 
     /// Runs `search` and records its outcome, so that lasting failures are reported like those of loads.

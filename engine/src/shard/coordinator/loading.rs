@@ -156,7 +156,9 @@ impl Coordinators {
                     let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
                     self.context.io.stats().housekeeping.coordinator_loaded_bytes.add(bytes);
                 }
-                Ok(ReadOutcome::Batches(_) | ReadOutcome::TooLarge) => self.context.io.sleep(LOAD_POLL_INTERVAL).await,
+                Ok(ReadOutcome::Batches(_) | ReadOutcome::TooLarge | ReadOutcome::AwaitsMemory) => {
+                    self.context.io.sleep(LOAD_POLL_INTERVAL).await
+                }
                 // After a full cluster restart, the replicas that could repair the range may not be up yet. State
                 // skipped now would later be deleted from them too.
                 Ok(ReadOutcome::Corrupt) if may_be_repaired() => {

@@ -9,7 +9,7 @@ use futures_lite::future::or;
 use super::Fetcher;
 use crate::io::{Class, local};
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::shard::corruption_log::Unrepaired;
 
 impl Fetcher {
@@ -39,6 +39,16 @@ impl Fetcher {
         max_bytes: usize,
         at_least_one: bool,
     ) -> io::Result<ReadOutcome> {
+        self.read_within(
+            log,
+            ReadBounds { offset, end_offset, max_bytes, at_least_one, wait_policy: WaitPolicy::Unlimited },
+        )
+        .await
+    }
+
+    /// Like [`Fetcher::read_log_at_low_priority`], for a reader that cannot simply wait for an oversized batch.
+    pub(in crate::shard) async fn read_within(&self, log: &SharedLog, bounds: ReadBounds) -> io::Result<ReadOutcome> {
+        let ReadBounds { offset, end_offset, max_bytes, at_least_one, .. } = bounds;
         let reads_nothing = offset >= end_offset || (max_bytes == 0 && !at_least_one);
         if reads_nothing || reader::is_in_memory(&log.borrow(), offset) {
             return self.read_log(log, offset, end_offset, max_bytes, at_least_one).await;
@@ -49,10 +59,8 @@ impl Fetcher {
             let (sender, outcome) = local::oneshot();
             let (_cancel_on_drop, cancelled) = local::oneshot::<()>();
             self.context.io.spawn(Class::CatchUp, async move {
-                let read = async {
-                    let bounds = ReadBounds { offset, end_offset, max_bytes, at_least_one };
-                    sender.send(reader::read_sequentially(&io, &log, &opened, bounds, write_rate).await)
-                };
+                let read =
+                    async { sender.send(reader::read_sequentially(&io, &log, &opened, bounds, write_rate).await) };
                 or(async { _ = cancelled.await }, read).await;
             });
             outcome.await.unwrap_or_else(|| Err(io::Error::other("the broker is shutting down")))

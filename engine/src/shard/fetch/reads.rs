@@ -13,7 +13,7 @@ use super::Fetcher;
 use crate::io::YieldBudget;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
 use crate::shard::message::{Await, EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart};
@@ -82,7 +82,8 @@ impl Fetcher {
             // to fit.
             misses += usize::from(part.exceeds_limit && left <= from.max_bytes);
             left = if misses >= MAX_MISSES { 0 } else { left.saturating_sub(bytes) };
-            found_any |= bytes > 0;
+            // One wait for memory is enough for one fetch.
+            found_any |= bytes > 0 || part.awaits_memory;
             parts.push(part);
         }
         parts
@@ -158,14 +159,15 @@ impl Fetcher {
                     return ReadPart { records, ..frame };
                 }
             }
+            let bounds =
+                ReadBounds { offset, end_offset: bound, max_bytes, at_least_one, wait_policy: WaitPolicy::Brief };
             if log.borrow().is_remote(from.offset) {
-                let bounds = ReadBounds { offset: from.offset, end_offset: bound, max_bytes, at_least_one };
                 return self.read_remote(from.id, bounds, read_committed, frame);
             }
             let removed_below = log.borrow().tombstones_removed_below();
             let gap_end = log.borrow().end_of_gap_if_empty(from.offset..bound);
             let gap_end = gap_end.or(Some(offset.min(bound)).filter(|end| *end > requested));
-            let found = self.read_log_at_low_priority(&log, from.offset, bound, max_bytes, at_least_one).await;
+            let found = self.read_within(&log, bounds).await;
             match self.check_read_still_valid(&log, epoch, from.offset) {
                 // The records were evicted, or replaced by a coordinator's snapshot, during the read.
                 Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().is_remote(from.offset) => continue,
@@ -175,6 +177,7 @@ impl Fetcher {
             let records = match found {
                 Ok(ReadOutcome::Batches(records)) => records,
                 Ok(ReadOutcome::TooLarge) => return ReadPart { exceeds_limit: true, ..frame },
+                Ok(ReadOutcome::AwaitsMemory) => return ReadPart { exceeds_limit: true, awaits_memory: true, ..frame },
                 Ok(ReadOutcome::Corrupt) => return ReadPart::rejected(ErrorCode::CorruptMessage),
                 Err(error) => return read_failed(from, &log, &error),
             };

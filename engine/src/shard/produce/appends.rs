@@ -166,7 +166,7 @@ impl Shard {
             drop(partitions);
             let block = durable.group.block.expect("a commit group is built in an arena block");
             self.store.tails.cache_buffer(&durable.group.bytes, block, cached);
-            if self.store.tails.undrained_total().waiting() > self.store.tails.undrained_limit() / 2 {
+            if self.store.tails.undrained_total().waiting() > self.store.tails.current_undrained_limit() / 2 {
                 self.housekeeper.wake();
             }
             self.store.tails.evict_after_growth(cached_before);

@@ -1,17 +1,20 @@
 //! The queue of produced batches, and a second queue for expensive batches, called the slow path.
 //!
 //! Batches are validated and appended one at a time, in arrival order. A batch moves to the slow path, where others can
-//! overtake it, in either of these cases:
+//! overtake it, in any of these cases:
 //! - Its validation takes more than about a millisecond, because it decompresses to a large size.
 //! - It is so large that it needs a journal file of its own.
+//! - It needs a permit from the node's allowance; see [`oversized`].
 //!
-//! The slow path validates one batch at a time to limit memory use, and serves connections round-robin.
+//! The slow path validates one batch at a time to limit memory use, and serves connections round-robin. It never waits
+//! for a permit, because the holder may have a batch in the same queue. The batch waits in a task of its own instead.
 //!
 //! Invariant: batches from one connection enter a partition in arrival order. While a batch is on the slow path, later
 //! batches from the same connection to the same partition queue behind it.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,11 +22,14 @@ use std::time::Duration;
 
 use futures_lite::future;
 
+use super::oversized::{self, MemoryPlan};
 use crate::io::local::Notify;
-use crate::io::{BYTES_PER_COST, Instant, Io, TIME_SLICE, YieldBudget};
+use crate::io::{BYTES_PER_COST, Class, Instant, Io, TIME_SLICE, YieldBudget};
+use crate::limits::MAX_OVERSIZED_TURN;
 use crate::log::PartitionId;
+use crate::memory::Permit;
 use crate::protocol::{ErrorCode, Uuid};
-use crate::record::{DetachedValidated, Rejected, Scratch, Validated, validate_yielding};
+use crate::record::{DetachedValidated, Rejected, Scratch, Validated, ValidationLimits, validate_yielding};
 use crate::shard::Shard;
 use crate::shard::exchange::{MAX_IDLE_CAPACITY, ProduceBatch};
 use crate::shard::message::Origin;
@@ -35,6 +41,9 @@ use crate::shard::partition::BatchRules;
 /// Such batches are validated one at a time. Under overload, each would otherwise reach the front of the queue just
 /// before its deadline, and all would time out.
 const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
+
+/// Minimum interval between the warnings of a shard about batches that cannot fit into memory.
+const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of consecutive batches that share one reading of the clocks.
 const MAX_BATCHES_PER_CLOCK_READ: usize = 32;
@@ -50,12 +59,28 @@ struct ValidationOutcome {
     scratch: Scratch,
 }
 
+impl ValidationOutcome {
+    fn needs_more_memory(&self) -> bool {
+        self.verdict.as_ref().is_err_and(Rejected::is_for_memory)
+    }
+}
+
 /// A produced batch that was set aside so that it does not delay others: it is very large or slow to validate, or must
 /// follow such a batch.
 struct SlowBatch {
     batch: ProduceBatch,
-    /// The batch's partly completed validation, to be resumed. `None` if validation must start from the beginning.
-    check: Option<PendingValidation>,
+    stage: Stage,
+}
+
+/// The next step for a batch on the slow path.
+enum Stage {
+    New,
+    /// Resume this partly completed validation.
+    Validating(PendingValidation),
+    /// Claim a permit, because validation without one has exceeded its limits.
+    NeedsPermit,
+    /// Validate the batch within these limits.
+    Permitted(Permit, ValidationLimits),
 }
 
 /// FIFO queue of batches waiting to be validated and appended.
@@ -72,8 +97,13 @@ pub(crate) struct SlowPath {
     queues: RefCell<BTreeMap<Origin, VecDeque<SlowBatch>>>,
     /// Number of batches that were set aside as large or slow and are not finished yet, per connection and partition.
     waiting: RefCell<BTreeMap<(Origin, PartitionId), usize>>,
+    /// The connections whose oldest batch has left `queues` to wait for a permit. Their other batches stay behind it.
+    paused: RefCell<BTreeSet<Origin>>,
+    /// The batches that have received their permit. They go first, because other cores may be waiting for the memory.
+    permitted: RefCell<VecDeque<SlowBatch>>,
     notify: Notify,
     scratch: RefCell<Option<Scratch>>,
+    next_warning_at: Cell<Instant>,
 }
 
 impl SlowPath {
@@ -91,19 +121,24 @@ impl SlowPath {
         self.waiting.borrow().is_empty()
     }
 
-    fn push(&self, batch: ProduceBatch, check: Option<PendingValidation>) {
+    fn push(&self, batch: ProduceBatch, stage: Stage) {
         let (origin, id) = (batch.origin, batch.part.id);
         *self.waiting.borrow_mut().entry((origin, id)).or_default() += 1;
-        self.queues.borrow_mut().entry(origin).or_default().push_back(SlowBatch { batch, check });
+        self.queues.borrow_mut().entry(origin).or_default().push_back(SlowBatch { batch, stage });
         self.notify.notify();
     }
 
     /// Takes the next batch from the queues of large or slow batches, or returns `None` if all are empty. Connections
     /// take turns, each giving its oldest batch. `last` is the connection served most recently.
     fn next(&self, last: Origin) -> Option<SlowBatch> {
+        let mut paused = self.paused.borrow_mut();
+        if let Some(permitted) = self.permitted.borrow_mut().pop_front() {
+            paused.remove(&permitted.batch.origin);
+            return Some(permitted);
+        }
         let mut queues = self.queues.borrow_mut();
-        let following = queues.range((Bound::Excluded(last), Bound::Unbounded)).next();
-        let origin = *following.or_else(|| queues.iter().next())?.0;
+        let in_turn = queues.range((Bound::Excluded(last), Bound::Unbounded)).chain(queues.range(..=last));
+        let origin = in_turn.map(|(origin, _)| *origin).find(|origin| !paused.contains(origin))?;
         let queue = queues.get_mut(&origin).expect("the connection was just found in the map");
         let next =
             queue.pop_front().expect("a connection's queue of slow batches must be removed when it becomes empty");
@@ -180,30 +215,38 @@ impl Shard {
     /// the cost for the batch's size on the wire, which the caller counts itself.
     async fn process(self: &Rc<Shard>, batch: ProduceBatch, now_ms: i64) -> usize {
         if self.slow_path.contains(batch.origin, batch.part.id) {
-            self.slow_path.push(batch, None);
+            self.slow_path.push(batch, Stage::New);
             return 0;
         }
         let Some(rules) = self.rules_or_reject(&batch) else { return 0 };
         let is_cheap = rules.is_cheap_to_validate(&batch.part);
-        // An oversized batch has to wait for a dedicated journal file. A connection with a batch on the slow path
-        // probably sends more of the same.
-        if batch.part.records.len() > self.context.max_batch_bytes
+        let budget = &self.context.memory_budget;
+        // A very large batch has to wait for a dedicated journal file or a permit. A connection with a batch on the
+        // slow path probably sends more of the same.
+        if batch.part.records.len() > self.context.max_batch_bytes.min(budget.oversized_bytes())
             || !is_cheap && self.slow_path.contains_origin(batch.origin)
+            || !is_cheap && oversized::is_oversized(&batch.part.records, &rules.topic, budget)
         {
-            self.slow_path.push(batch, None);
+            self.slow_path.push(batch, Stage::New);
             return 0;
         }
         let (verdict, cost) = if is_cheap {
             (rules.validate(&batch.part, batch.version, now_ms, &mut self.queue.scratch.borrow_mut()), 0)
         } else {
-            let mut check = check(&self.context.io, rules, &batch, now_ms, self.queue.scratch.take());
-            let Some(ValidationOutcome { verdict, cost, scratch }) = future::poll_once(&mut check).await else {
+            let limits = oversized::ordinary_limits(budget);
+            let mut check = check(&self.context.io, rules, &batch, now_ms, self.queue.scratch.take(), limits);
+            let Some(outcome) = future::poll_once(&mut check).await else {
                 // A partial validation holds memory. Keep it only if this batch is next; otherwise restart it later.
-                self.slow_path.push(batch, self.slow_path.is_empty().then_some(check));
+                self.slow_path
+                    .push(batch, if self.slow_path.is_empty() { Stage::Validating(check) } else { Stage::New });
                 return TIME_SLICE;
             };
-            *self.queue.scratch.borrow_mut() = scratch;
-            (verdict.map(|verdict| verdict.attach(&batch.part.records)), cost)
+            if outcome.needs_more_memory() {
+                self.slow_path.push(batch, Stage::NeedsPermit);
+                return outcome.cost;
+            }
+            *self.queue.scratch.borrow_mut() = outcome.scratch;
+            (outcome.verdict.map(|verdict| verdict.attach(&batch.part.records)), outcome.cost)
         };
         self.append_or_reject(&batch, verdict).await;
         cost
@@ -212,31 +255,127 @@ impl Shard {
     /// Task that validates and appends produced batches that are very large or slow to validate. They have their own
     /// queue, so that they do not delay other batches. Never returns.
     pub(in crate::shard) async fn run_slow_path(self: Rc<Shard>) {
-        let (io, mut last) = (&self.context.io, Origin::default());
+        let mut last = Origin::default();
         loop {
-            let SlowBatch { batch, check: begun } =
-                self.slow_path.notify.wait_until(|| self.slow_path.next(last)).await;
+            let SlowBatch { batch, stage } = self.slow_path.notify.wait_until(|| self.slow_path.next(last)).await;
             last = batch.origin;
-            let begin = || {
-                let rules = self.rules_or_reject(&batch)?;
-                Some(check(io, rules, &batch, io.wall_clock_ms(), self.slow_path.scratch.take().unwrap_or_default()))
-            };
-            if let Some(check) = begun.or_else(begin) {
-                let timeout = async {
-                    io.sleep_until(batch.deadline.max(io.now() + MIN_VALIDATION_TIME)).await;
-                    None
-                };
-                let outcome = future::or(async { Some(check.await) }, timeout).await;
-                match outcome {
-                    Some(ValidationOutcome { verdict, scratch, .. }) => {
-                        *self.slow_path.scratch.borrow_mut() = Some(scratch);
-                        self.append_or_reject(&batch, verdict.map(|verdict| verdict.attach(&batch.part.records))).await;
-                    }
-                    None => self.reject_retriable(&batch, ErrorCode::RequestTimedOut),
-                }
+            match self.process_slowly(&batch, stage).await {
+                Some(plan) => self.await_permit(batch, plan),
+                None => self.slow_path.finish(last, batch.part.id),
             }
-            self.slow_path.finish(last, batch.part.id);
         }
+    }
+
+    /// Appends or rejects a batch of the slow path, unless it needs a permit first. Returns the plan for that permit.
+    async fn process_slowly(self: &Rc<Shard>, batch: &ProduceBatch, stage: Stage) -> Option<MemoryPlan> {
+        let io = &self.context.io;
+        let budget = &self.context.memory_budget;
+        let mut permit = None;
+        let validation = match stage {
+            Stage::Validating(validation) => validation,
+            Stage::NeedsPermit => return self.plan_or_reject(batch).await,
+            Stage::New => {
+                let rules = self.rules_or_reject(batch)?;
+                if oversized::is_oversized(&batch.part.records, &rules.topic, budget) {
+                    return self.plan_or_reject(batch).await;
+                }
+                let scratch = self.slow_path.scratch.take().unwrap_or_default();
+                check(io, rules, batch, io.wall_clock_ms(), scratch, oversized::ordinary_limits(budget))
+            }
+            Stage::Permitted(granted, limits) => {
+                permit = Some(granted);
+                check(io, self.rules_or_reject(batch)?, batch, io.wall_clock_ms(), Scratch::new(), limits)
+            }
+        };
+        let timeout = async {
+            self.validation_timeout(batch.deadline).await;
+            None
+        };
+        let Some(outcome) = future::or(async { Some(validation.await) }, timeout).await else {
+            self.reject_retriable(batch, ErrorCode::RequestTimedOut);
+            return None;
+        };
+        if outcome.needs_more_memory() {
+            if permit.is_none() {
+                return self.plan_or_reject(batch).await;
+            }
+            self.warn_of_memory(batch);
+        }
+        let verdict = outcome.verdict.map(|verdict| verdict.attach(&batch.part.records));
+        if let Some(permit) = &mut permit {
+            drop(outcome.scratch);
+            permit.shrink_to(match verdict.as_ref().map(|validated| &validated.batch) {
+                Ok(Cow::Owned(rewritten)) => 2 * rewritten.len(),
+                Ok(Cow::Borrowed(unchanged)) => unchanged.len(),
+                Err(_) => 0,
+            });
+        } else {
+            *self.slow_path.scratch.borrow_mut() = Some(outcome.scratch);
+        }
+        // From the append on, the arena holds a permit for its copy.
+        self.append_or_reject(batch, verdict).await;
+        None
+    }
+
+    /// Completes when a validation that starts now must give up: at its request's `deadline`, or when it has held up
+    /// the users of the node's allowance for too long.
+    async fn validation_timeout(&self, deadline: Instant) {
+        let io = &self.context.io;
+        let deadline = deadline.max(io.now() + MIN_VALIDATION_TIME);
+        io.sleep_until(deadline.min(io.now() + MAX_OVERSIZED_TURN)).await;
+        if !self.context.memory_budget.allowance().has_waiters() {
+            io.sleep_until(deadline).await;
+        }
+    }
+
+    /// Returns the memory that an oversized batch needs. Rejects the batch instead if it cannot be appended.
+    async fn plan_or_reject(self: &Rc<Shard>, batch: &ProduceBatch) -> Option<MemoryPlan> {
+        let rules = self.rules_or_reject(batch)?;
+        match oversized::plan(&batch.part.records, &rules.topic, &self.context.memory_budget) {
+            Ok(plan) => Some(plan),
+            Err(rejected) => {
+                self.warn_of_memory(batch);
+                self.append_or_reject(batch, Err(rejected)).await;
+                None
+            }
+        }
+    }
+
+    fn warn_of_memory(&self, batch: &ProduceBatch) {
+        let now = self.context.io.now();
+        if now >= self.slow_path.next_warning_at.get() {
+            self.slow_path.next_warning_at.set(now + MEMORY_WARNING_INTERVAL);
+            tracing::warn!(
+                partition = %self.context.partition_name(batch.part.id),
+                batch_bytes = batch.part.records.len(),
+                max_bytes = self.context.memory_budget.allowance().max_bytes(),
+                "rejected a batch with MESSAGE_TOO_LARGE, because its request, its decompression window and its stored \
+                 copy do not fit into this broker's memory; raise --memory, or make the producer send smaller batches"
+            );
+        }
+    }
+
+    /// Lets `batch` wait for its permit until its deadline, while the slow path serves the other connections.
+    fn await_permit(self: &Rc<Shard>, batch: ProduceBatch, plan: MemoryPlan) {
+        self.slow_path.paused.borrow_mut().insert(batch.origin);
+        let claim = self.context.memory_budget.allowance().acquire_for(&batch.part.records, plan.bytes);
+        let shard = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            let slow_path = &shard.slow_path;
+            let timeout = async {
+                shard.context.io.sleep_until(batch.deadline).await;
+                None
+            };
+            if let Some(permit) = future::or(async { Some(claim.await) }, timeout).await {
+                let stage = Stage::Permitted(permit, plan.limits);
+                slow_path.permitted.borrow_mut().push_back(SlowBatch { batch, stage });
+            } else {
+                shard.reject_retriable(&batch, ErrorCode::RequestTimedOut);
+                slow_path.finish(batch.origin, batch.part.id);
+                slow_path.paused.borrow_mut().remove(&batch.origin);
+            }
+            slow_path.notify.notify();
+        });
     }
 
     /// Fails every batch in either queue whose deadline has passed, with `REQUEST_TIMED_OUT`.
@@ -271,7 +410,15 @@ impl Shard {
 }
 
 /// Returns a future that validates one partition's batch, yielding periodically.
-fn check(io: &Io, rules: BatchRules, batch: &ProduceBatch, now_ms: i64, mut scratch: Scratch) -> PendingValidation {
+fn check(
+    io: &Io,
+    rules: BatchRules,
+    batch: &ProduceBatch,
+    now_ms: i64,
+    mut scratch: Scratch,
+    limits: ValidationLimits,
+) -> PendingValidation {
+    scratch.set_limits(limits);
     let (yield_budget, records, version) = (YieldBudget::new(io), batch.part.records.clone(), batch.version);
     Box::pin(async move {
         let cost = Cell::new(0);
@@ -282,6 +429,7 @@ fn check(io: &Io, rules: BatchRules, batch: &ProduceBatch, now_ms: i64, mut scra
         };
         let append = rules.append(version, now_ms);
         let result = validate_yielding(&records, &rules.topic, &append, &mut scratch, &work).await;
+        scratch.trim();
         ValidationOutcome { verdict: result.map(Validated::detach), cost: cost.get(), scratch }
     })
 }

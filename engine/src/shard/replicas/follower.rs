@@ -13,6 +13,7 @@ use super::links::LeaderLink;
 use super::log_reset::LogReset;
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
+use crate::limits::MAX_REPLICATED_OFFSET;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
@@ -96,6 +97,10 @@ impl Shard {
         chunks: &[Bytes],
     ) -> NextStep {
         let not_ready = NextStep::Respond(append.rejected(AppendError::NotReady));
+        // Recovery would reject a log with such offsets.
+        if append.to.max(append.from).max(append.log_start) > MAX_REPLICATED_OFFSET {
+            return NextStep::Respond(append.rejected(AppendError::Storage));
+        }
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return not_ready };
         let Some(replicated) =

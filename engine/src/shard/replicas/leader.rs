@@ -20,7 +20,7 @@ use super::throttles::{Backlog, Credit, Throttles, acquire_follower_rate, follow
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
-use crate::log::partition::reader::ReadOutcome;
+use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::metadata::features;
 use crate::record::batch::batches;
@@ -312,7 +312,14 @@ impl Shard {
             }
             return Ok(Sent::default());
         }
-        let found = self.fetcher.read_log_at_low_priority(&log, offsets.start, end, max_bytes, true).await;
+        let bounds = ReadBounds {
+            offset: offsets.start,
+            end_offset: end,
+            max_bytes,
+            at_least_one: true,
+            wait_policy: WaitPolicy::Urgent,
+        };
+        let found = self.fetcher.read_within(&log, bounds).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {

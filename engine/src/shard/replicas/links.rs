@@ -19,6 +19,7 @@ use super::rpc::{RpcRequest, RpcResponse};
 use super::{Cluster, incarnation_of};
 use crate::io::local::{self, FifoLock, Notify};
 use crate::io::{Class, Instant, Stream, YieldBudget};
+use crate::limits::MAX_REPLICATION_MEMORY_WAIT;
 use crate::link::connection::{
     self, Channel, Greeting, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route, ShardPeer, ShutdownOnDrop,
 };
@@ -26,6 +27,7 @@ use crate::link::field::variants;
 use crate::link::frame::Sender;
 use crate::link::reader::FrameReader;
 use crate::log::PartitionId;
+use crate::memory::{self, Permit, Reservation};
 use crate::metadata::brokers::Broker;
 use crate::metadata::partitions::NO_LEADER;
 use crate::metadata::{MetadataImage, features};
@@ -491,6 +493,19 @@ impl Shard {
         or(respond, keep_alive).await
     }
 
+    /// Counts a frame of `bytes` from a leader while it is received and appended. An oversized frame waits for a
+    /// permit, which also covers the journal's copy.
+    async fn reserve_frame(&self, bytes: usize) -> (Reservation, Option<Permit>) {
+        let budget = &self.context.memory_budget;
+        let mut reservation = budget.empty_reservation(memory::Class::Connections);
+        if bytes <= budget.oversized_bytes() {
+            reservation.force_resize(bytes);
+            return (reservation, None);
+        }
+        let timeout = self.context.io.sleep(MAX_REPLICATION_MEMORY_WAIT);
+        (reservation, Some(budget.allowance().acquire_urgently(2 * bytes, timeout).await))
+    }
+
     async fn read_leader_link(self: &Rc<Shard>, leader_link: &Rc<LeaderLink>, stream: &Stream) -> io::Result<()> {
         let (yield_budget, is_own) =
             (YieldBudget::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
@@ -498,7 +513,12 @@ impl Shard {
         let mut reader = FrameReader::new(&self.context.io, stream);
         loop {
             leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
-            match reader.read(max_bytes).await?.1 {
+            let header = reader.read_accepted_header(max_bytes).await?;
+            if header.body_bytes == 0 {
+                continue;
+            }
+            let _memory = self.reserve_frame(header.body_bytes).await;
+            match reader.read_message(&header).await? {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {
                         self.handle_append(leader_link, id, &append, &chunks, &yield_budget).await;

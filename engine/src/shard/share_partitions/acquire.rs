@@ -109,7 +109,7 @@ impl Shares {
             let from = ReadFrom::new(id, offset, max_bytes);
             let read = self.fetcher.read_part(&from, rules.read_committed, max_bytes, at_least_one).await;
             match read.error {
-                ErrorCode::None if read.loading_offset.is_some() => return Ok(None),
+                ErrorCode::None if read.loading_offset.is_some() || read.awaits_memory => return Ok(None),
                 // The extent of a lost object is not known here, and it may yet be restored.
                 ErrorCode::CorruptMessage if self.fetcher.is_remote(id, offset) => return Err(read.error),
                 ErrorCode::None => {

@@ -382,7 +382,7 @@ impl Housekeeper {
     /// Frees memory by writing records to their segments, starting with the logs that have the largest backlog. Records
     /// stay in memory until they are in a segment. Does nothing unless they use too much memory.
     async fn drain_for_memory(self: &Rc<Self>) {
-        if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
+        if self.store.tails.undrained_total().waiting() <= self.store.tails.current_undrained_limit() / 2 {
             return;
         }
         let mut all = self.store.dirty_logs.busy();
@@ -390,7 +390,7 @@ impl Housekeeper {
         all.sort_by_cached_key(|log| std::cmp::Reverse(log.borrow().undrained_bytes()));
         let mut left = self.store.tails.undrained_total().waiting();
         let few = all.iter().take_while(|log| {
-            let is_needed = left > self.store.tails.undrained_limit() / 4;
+            let is_needed = left > self.store.tails.current_undrained_limit() / 4;
             left = left.saturating_sub(log.borrow().undrained_bytes());
             is_needed
         });

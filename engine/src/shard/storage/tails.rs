@@ -2,14 +2,17 @@
 //! not in a segment yet or are likely to be read.
 //!
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
-//! within the cache budget.
+//! within the cache budget. That budget shrinks while the node's [allowance](crate::memory::Allowance) is in use.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::or;
 
 use crate::io::buffer::arena::BlockId;
+use crate::io::buffer::{pool_limit, set_pool_limit};
 use crate::limits::{TAIL_EVICTION_BATCH, TAIL_IDLE_MEMORY_DIVISOR};
 use crate::log::PartitionId;
 use crate::log::partition::tail_cache::TailCache;
@@ -22,6 +25,10 @@ use crate::shard::context::ShardContext;
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 /// Bytes of bookkeeping for one cached chunk, in its log's tail and in the cache.
 const CHUNK_OVERHEAD_BYTES: usize = 128;
+/// How often the cache is shrunk while the node's allowance is in use.
+const SHRINK_INTERVAL: Duration = Duration::from_millis(20);
+/// How long an oversized use of memory waits for this shard's drains. A disk that hangs must not block it.
+const MAX_SHRINK_TIME: Duration = Duration::from_secs(1);
 
 /// Manages the memory of a shard's log tails. A tail is a log's most recent batches, which are kept in memory.
 ///
@@ -64,6 +71,56 @@ impl Tails {
         self.max_undrained
     }
 
+    /// Like [`Tails::undrained_limit`], but lower while oversized uses of memory leave too little.
+    pub(in crate::shard) fn current_undrained_limit(&self) -> usize {
+        self.max_undrained.min(self.left_by_allowance() / 2)
+    }
+
+    /// Returns the bytes that the node's allowance leaves for the tails. Appends can continue with the lowest result.
+    fn left_by_allowance(&self) -> usize {
+        let budget = &self.context.memory_budget;
+        budget.left_for_caches().map_or(usize::MAX, |left| left.max(2 * budget.share_bytes()))
+    }
+
+    /// Gives up memory whenever the node's allowance is in use, and frees oversized batches as soon as they are
+    /// drained. Never returns.
+    pub(in crate::shard) async fn yield_to_allowance(&self, wake_housekeeper: impl Fn()) {
+        let io = &self.context.io;
+        let budget = &self.context.memory_budget;
+        let allowance = budget.allowance();
+        let watch = allowance.watch();
+        let pool_bytes = pool_limit();
+        let mut confirmed_at = io.now();
+        loop {
+            let grant = watch.latest_grant();
+            if allowance.used() == 0 {
+                set_pool_limit(pool_bytes);
+                watch.grant_after(grant).await;
+                confirmed_at = io.now();
+                continue;
+            }
+            set_pool_limit(pool_bytes.min(self.left_by_allowance().saturating_sub(tail_budget(budget))));
+            self.evict_oversized();
+            self.evict_all().await;
+            let is_shrunk = self.cache.borrow().is_within_budget();
+            if !is_shrunk {
+                wake_housekeeper();
+            }
+            if is_shrunk || io.now().since(confirmed_at) >= MAX_SHRINK_TIME {
+                watch.confirm(grant);
+                confirmed_at = io.now();
+            }
+            or(watch.grant_after(grant), io.sleep(SHRINK_INTERVAL)).await;
+        }
+    }
+
+    /// Evicts the drained batches that hold a permit of the node's allowance.
+    fn evict_oversized(&self) {
+        let partitions = self.context.partitions.borrow();
+        let log_of = |id| partitions.get(&id).map(|partition| partition.log.clone());
+        self.cache.borrow_mut().evict_blocks_above(self.context.memory_budget.oversized_bytes(), log_of);
+    }
+
     /// Returns the memory used by the cache of recent batches, in bytes.
     pub(in crate::shard) fn cached_bytes(&self) -> usize {
         self.cache.borrow().bytes()
@@ -77,7 +134,8 @@ impl Tails {
         self.cache.borrow_mut().insert(buffer, block, ends);
     }
 
-    /// Sets the memory in bytes that logs which bypass the journal hold for future batches. The cache shrinks by as much.
+    /// Sets the memory in bytes that logs which bypass the journal hold for future batches. The cache shrinks by as
+    /// much.
     pub(super) fn set_append_buffer_bytes(&self, bytes: usize) {
         self.append_buffer_bytes.set(bytes);
     }
@@ -88,7 +146,11 @@ impl Tails {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
         let bypassing = self.append_buffer_bytes.get() + self.undrained.direct();
-        cache.set_budget(tail_budget(&self.context.memory_budget).saturating_sub(bypassing));
+        let budget = &self.context.memory_budget;
+        let left = self.left_by_allowance();
+        // The allowance already counts the oversized blocks.
+        let oversized = if left < usize::MAX { cache.bytes_in_blocks_above(budget.oversized_bytes()) } else { 0 };
+        cache.set_budget(tail_budget(budget).min(left).saturating_sub(bypassing) + oversized);
         let evicted = cache.evict(max_buffers, |id| partitions.get(&id).map(|partition| partition.log.clone()));
         self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
         drop(cache);
@@ -146,7 +208,7 @@ impl Tails {
     /// limit.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
-        undrained < self.max_undrained || undrained == 0
+        undrained < self.current_undrained_limit() || undrained == 0
     }
 
     /// Returns the bytes of undrained records: those held in memory because they are not yet in a segment file.

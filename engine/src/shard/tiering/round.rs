@@ -296,7 +296,7 @@ impl Leadership {
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };
             log.borrow().covered_end_offset(offsets.clone(), &chunks).ok_or_else(corrupt)?;
             let chunks = if chunks.is_empty() { vec![log.borrow().gap_batch(offsets.end)] } else { chunks };
-            writer.append(&mut object, &chunks)?;
+            writer.append(&mut object, chunks).await?;
         }
         writer.end_part(&mut object).await?;
         let aborted = reader::aborted_transactions(io, log, opened, from, object.end()).await;

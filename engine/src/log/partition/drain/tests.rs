@@ -96,7 +96,7 @@ impl Fixture {
             .block_on(self.node, |io| async move { reader::read(&io, &log, &opened, offset, end, 1, true).await });
         Ok(match found? {
             ReadOutcome::Corrupt => None,
-            ReadOutcome::TooLarge => unreachable!("the read returns at least one batch"),
+            ReadOutcome::TooLarge | ReadOutcome::AwaitsMemory => unreachable!("the read returns at least one batch"),
             ReadOutcome::Batches(chunks) => {
                 let batch = BatchView::parse(&chunks[0]).expect("a whole batch");
                 assert_eq!(batch.base_offset(), offset);

@@ -90,7 +90,13 @@ impl Fixture {
 }
 
 fn bounds(offset: i64, count: usize) -> ReadBounds {
-    ReadBounds { offset, end_offset: BATCHES.into(), max_bytes: count * (VALUE_BYTES + 200), at_least_one: true }
+    ReadBounds {
+        offset,
+        end_offset: BATCHES.into(),
+        max_bytes: count * (VALUE_BYTES + 200),
+        at_least_one: true,
+        wait_policy: super::WaitPolicy::Unlimited,
+    }
 }
 
 #[test]

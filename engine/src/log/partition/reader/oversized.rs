@@ -1,0 +1,110 @@
+//! Permits of the node's [allowance](crate::memory::Allowance) for reading and decompressing stored batches.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use crate::io::buffer::{BLOCK, round_up};
+use crate::io::{BYTES_PER_COST, File, Io, YieldBudget};
+use crate::limits::{DISK_READ_BYTES, MAX_REPLICATION_MEMORY_WAIT};
+use crate::log::PartitionId;
+use crate::log::segment::offset_index::ChecksumRange;
+use crate::memory::{MemoryBudget, Permit, Ticket};
+use crate::record::{BatchView, Scratch};
+
+/// How long a read with [`WaitPolicy::Brief`] waits.
+const BRIEF_WAIT: Duration = Duration::from_millis(250);
+/// The most places in the allowance's queue that a core remembers.
+const MAX_TICKETS: usize = 1_024;
+
+/// How a read of an oversized batch waits for its permit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WaitPolicy {
+    /// It waits for its turn. The reader must hold no other permit.
+    Unlimited,
+    /// It soon gives up, and the next read of the batch takes its place in the queue. This is for a fetch, which may
+    /// already hold a permit through another core.
+    Brief,
+    /// It overtakes the queue. This is for replication, for which the holders may be waiting.
+    Urgent,
+}
+
+/// One core's reads that wait for the allowance.
+#[derive(Default)]
+pub(super) struct OversizedReads {
+    /// The places of the reads that have given up, by partition and offset.
+    tickets: RefCell<BTreeMap<(PartitionId, i64), Ticket>>,
+}
+
+impl OversizedReads {
+    /// Waits for `bytes` to read the batch at `position`, a partition and an offset. Returns `None` if it gives up.
+    pub(super) async fn acquire(
+        &self,
+        io: &Io,
+        memory: &MemoryBudget,
+        position: (PartitionId, i64),
+        bytes: usize,
+        wait_policy: WaitPolicy,
+    ) -> Option<Permit> {
+        let allowance = memory.allowance();
+        let mut claim = match wait_policy {
+            WaitPolicy::Unlimited => return Some(allowance.acquire(bytes).await),
+            WaitPolicy::Urgent => {
+                return Some(allowance.acquire_urgently(bytes, io.sleep(MAX_REPLICATION_MEMORY_WAIT)).await);
+            }
+            WaitPolicy::Brief => allowance.acquire_again(self.tickets.borrow_mut().remove(&position), bytes),
+        };
+        let timeout = async {
+            io.sleep(BRIEF_WAIT).await;
+            None
+        };
+        if let Some(permit) = or(async { Some((&mut claim).await) }, timeout).await {
+            return Some(permit);
+        }
+        if claim.is_granted() {
+            return Some(claim.await);
+        }
+        let mut tickets = self.tickets.borrow_mut();
+        if tickets.len() >= MAX_TICKETS {
+            tickets.clear();
+        }
+        tickets.insert(position, claim.ticket());
+        None
+    }
+}
+
+/// Calls [`BatchView::first_record`]. If the batch has an oversized decompression window, waits for a permit first.
+pub(crate) async fn find_record(
+    batch: &BatchView<'_>,
+    scratch: &mut Scratch,
+    memory: &MemoryBudget,
+    yield_budget: &YieldBudget,
+    predicate: impl Fn(i64, i64) -> bool,
+) -> Option<(i64, i64)> {
+    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
+    let window = batch.decompression_bytes();
+    if window <= memory.oversized_codec_bytes() {
+        return batch.first_record(scratch, predicate, &work).await;
+    }
+    let _permit = memory.allowance().acquire_for(batch.bytes(), window).await;
+    let mut own = Scratch::new();
+    batch.first_record(&mut own, predicate, &work).await
+}
+
+/// Returns true if the bytes of `range` match its CRC. Reads them piece by piece, and so needs no permit.
+pub(super) async fn verify_in_pieces(io: &Io, file: &File, range: &ChecksumRange) -> io::Result<bool> {
+    let mut crc = 0;
+    let mut position = range.position;
+    while position < range.end_position() {
+        let skipped = (position % BLOCK as u64) as usize;
+        let end = (skipped + (range.end_position() - position) as usize).min(DISK_READ_BYTES);
+        let (bytes, _) = file.read_skipping_bad_blocks(io, position - skipped as u64, round_up(end)).await?;
+        let Some(piece) = bytes.get(skipped..end) else { return Ok(false) };
+        crc = crc32c::crc32c_append(crc, piece);
+        position += piece.len() as u64;
+    }
+    Ok(crc == range.crc)
+}

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const TOPIC: &str = "t";
 const PRODUCE: i16 = 12;
 const FETCH: i16 = 12;
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// A connection to a broker.
 pub(crate) struct Client {
@@ -42,6 +42,12 @@ impl Client {
         stream.set_write_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Client { stream, arrived: BytesMut::new(), sent: 0, partition: 0, client_id: "test" })
+    }
+
+    /// Replaces the socket timeout, for requests that wait for each other.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.stream.set_read_timeout(Some(timeout)).expect("the socket is open");
+        self.stream.set_write_timeout(Some(timeout)).expect("the socket is open");
     }
 
     /// Encodes a request with the next correlation id.

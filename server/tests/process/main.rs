@@ -31,6 +31,7 @@ mod log_command;
 mod metrics;
 mod node_stats;
 mod operations;
+mod oversized;
 mod sasl;
 mod scaling;
 mod security;

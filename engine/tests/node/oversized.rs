@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use engine::io::local::Notify;
 use engine::io::sim::{Faults, World};
+use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec, TimestampType, batches};
@@ -19,7 +20,10 @@ fn start(journal_bypass: BypassPolicy, configs: &[(&str, &str)]) -> Broker {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let configs = [configs, &[("max.message.bytes", "100000000")]].concat();
-    Broker::start(world, node, NodeConfig { journal_bypass, ..TestNode::config(1) }, 2, &configs)
+    // Compaction begins only after retention has checked the clock.
+    let settings = [("log.retention.check.interval.ms".to_owned(), "1000".to_owned())].into();
+    let settings = Settings::new(1, settings).expect("the setting is valid");
+    Broker::start(world, node, NodeConfig { journal_bypass, settings, ..TestNode::config(1) }, 2, &configs)
 }
 
 fn batch(codec: Codec, key: &[u8], value_bytes: usize) -> BatchBuilder {

@@ -103,7 +103,7 @@ fn check_corelog_version(
         let vote = image.voters.contains_key(&id).then(|| format!("`corelog cluster remove-controller {id}`"));
         let broker = image.brokers.contains_key(&id).then(|| format!("`corelog node unregister {id}`"));
         let commands = vote.into_iter().chain(broker).collect::<Vec<_>>().join(" and ");
-        format!(" If node {id} is gone for good, run {commands}.")
+        format!(" If node {id} is permanently gone, run {commands}.")
     });
     invalid(format!(
         "Not every node supports that level: {reasons}. Start those nodes with a newer release.{}",

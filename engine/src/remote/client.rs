@@ -93,7 +93,8 @@ impl StoreClient {
             rate_limiter,
             queue: FifoLock::default(),
         };
-        let (lanes, report) = ([writes, reads, Arc::default(), Arc::default()].map(lane), Box::new(report));
+        let lanes = [writes, reads, Arc::default(), Arc::default()].map(lane);
+        let report = Box::new(report);
         let share_bytes = budget.share_bytes() * cores.max(1);
         Rc::new(StoreClient { io: io.clone(), store, lanes, changed: Notify::default(), share_bytes, report })
     }

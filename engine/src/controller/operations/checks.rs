@@ -41,7 +41,7 @@ pub(crate) fn check_version(image: &MetadataImage) -> Result<(), ApiError> {
     }
     let reason = format!(
         "This command needs corelog.version {needed}, but the cluster is at {version}. Upgrade every node, then run \
-         `corelog cluster upgrade`. If a node is gone for good, first run `corelog node unregister` for it."
+         `corelog cluster upgrade`. If a node is permanently gone, first run `corelog node unregister` for it."
     );
     Err(ApiError::new(ErrorCode::UnsupportedVersion, reason))
 }

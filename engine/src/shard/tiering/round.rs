@@ -189,7 +189,8 @@ impl Leadership {
         let is_applied = self.log.borrow().remote() == super::remote_range(&image, id);
         let topic =
             image.topics.get(&id.topic_id).filter(|_| round.is_current() && is_applied).ok_or(RoundError::Obsolete)?;
-        let (start, mut end) = (self.next_start(pointer), self.log.borrow().upload_start());
+        let start = self.next_start(pointer);
+        let mut end = self.log.borrow().upload_start();
         let mut end_epoch = pointer.end_epoch;
         let mut end_state = None;
         for segment in self.segments_to_upload() {

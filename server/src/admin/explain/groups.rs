@@ -185,7 +185,9 @@ impl Group<'_> {
         let (first, name) = (partitions.first()?, self.name);
         let missed: i64 = partitions.iter().filter_map(|it| Some(it.start? - it.lag_from?)).sum();
         let summary = format!("Group {name} has missed {}, deleted before it committed them.", count(missed, "record"));
-        let (id, committed, start) = (id_of(first), number(first.lag_from?), number(first.start?));
+        let id = id_of(first);
+        let committed = number(first.lag_from?);
+        let start = number(first.start?);
         let others = (partitions.len() > 1)
             .then(|| format!("The same applies to {}.", join(partitions[1..].iter().map(|it| id_of(it)))));
         let finding = Finding::new(Cause::OffsetsDeleted, summary)
@@ -246,7 +248,8 @@ impl Group<'_> {
     }
 
     fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition]) -> Finding {
-        let (name, id) = (self.name, id_of(partitions[0]));
+        let name = self.name;
+        let id = id_of(partitions[0]);
         // Without a commit, a member that has not skipped the older records is at the start of the log.
         let offset = partitions[0].committed.or(partitions[0].start).unwrap_or(0);
         let next = if partitions[0].committed.is_some() { "+1".to_owned() } else { (offset + 1).to_string() };

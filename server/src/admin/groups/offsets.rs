@@ -272,7 +272,8 @@ impl AdminClient {
 
     /// Deletes a group's offsets in `topic`. No member may subscribe to the topic, and a share group must have none.
     pub(crate) fn delete_group_offsets(&self, group: &GroupDescription, topic: &str) -> AdminResult<()> {
-        let (name, partitions) = (group.name.as_str(), group.positioned_in(topic)?);
+        let name = group.name.as_str();
+        let partitions = group.positioned_in(topic)?;
         let check = |topic, code| check_change(ApiKey::OffsetDelete, name, topic, code);
         if group.kind == GroupKind::Share {
             let topics = vec![DeleteShareGroupOffsetsRequestTopic { topic_name: topic.into() }];

@@ -90,10 +90,8 @@ impl AdminClient {
         if ids.is_empty() {
             return Err(AdminError::invalid(format!("Group {name} has no offsets; name the topics with --topic")));
         }
-        let (starts, ends) = (
-            self.every_offset(ids.iter().cloned(), OffsetSpec::Earliest)?,
-            self.every_offset(ids.iter().cloned(), OffsetSpec::Latest)?,
-        );
+        let starts = self.every_offset(ids.iter().cloned(), OffsetSpec::Earliest)?;
+        let ends = self.every_offset(ids.iter().cloned(), OffsetSpec::Latest)?;
         let by_time = match to {
             SeekTarget::Time(ms) => self.every_offset(ids.iter().cloned(), OffsetSpec::Timestamp(ms))?,
             _ => BTreeMap::new(),

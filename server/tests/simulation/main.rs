@@ -251,12 +251,6 @@ mod cluster_seeds {
         check_workload(COMBINED, 8);
     }
 
-    /// Regression test: retention passed the remote end during a sweep, which took that for a lost commit.
-    #[test]
-    fn retention_during_a_sweep_does_not_freeze_the_partition() {
-        assert_eq!(run_seeds(COMBINED, 202..203, 1).failures(), Vec::<String>::new());
-    }
-
     #[test]
     fn corruption_on_one_replica_is_repaired() {
         check_workload(REPAIRS, 4);

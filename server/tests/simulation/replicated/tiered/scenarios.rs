@@ -419,6 +419,33 @@ fn no_manifest_names_an_object_that_was_not_read_back() {
     });
 }
 
+/// TS25: the log start passes the remote end while a new leader's sweep lists the manifest of an abandoned round. That
+/// is no evidence of a commit that the metadata has forgotten.
+#[test]
+fn deletion_during_a_sweep_does_not_freeze_the_partition() {
+    with_idle(1, Topic::Short, |client, tiering, _| {
+        for name in ["retention.ms", "retention.bytes"] {
+            client.set_config(TOPIC_RESOURCE, Topic::Short.name(), name, "-1");
+        }
+        client.move_to(&[2, 3], 2);
+        client.produce(records(0..5));
+        client.wait_for_eviction(5);
+        tiering.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Get), name: "manifest.".to_owned() }));
+        client.produce(records(5..10));
+        client.cluster.world.run_for(ms(10_000));
+        tiering.store.set_mode(StoreMode::Slow(ms(2_000)));
+        client.kill(client.broker(2));
+        tiering.store.set_refusal(None);
+        client.retry(async |_, router, id| (router.partition(id)?.leader == 3).then_some(()).ok_or(ConnectionLost));
+        client.cluster.world.run_for(ms(3_000));
+        client.retry(async |clients, router, id| load::delete_before(clients, router, id, 8).await);
+        client.cluster.world.run_for(ms(10_000));
+        tiering.heal();
+        client.produce(records(10..15));
+        client.wait_for_eviction(15);
+    });
+}
+
 #[test]
 fn a_deposed_leader_cannot_change_the_pointer() {
     change_pointer_in_old_epoch();

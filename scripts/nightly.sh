@@ -18,8 +18,9 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds combined-seeds large-failover fuzz faults
-  kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli http-requests deploy soak)
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds combined-seeds large-failover requests
+  http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus log-cleanup cli
+  deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -61,6 +62,7 @@ step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
     cargo_test --package corelog --test process generated_http_requests
 }
+step_requests() { REQUESTS=${REQUESTS:-100000} cargo_test --package corelog --test process generated_requests; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount

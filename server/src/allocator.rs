@@ -9,7 +9,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr::null_mut;
 
-use engine::costs::Cost;
+use engine::costs::{Cost, Gauge};
 use mimalloc::MiMalloc;
 
 /// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`.
@@ -83,6 +83,7 @@ fn map(size: usize) -> *mut u8 {
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         Cost::Allocations.add(1);
+        Gauge::AllocatedBytes.resize(0, layout.size());
         if is_mapped(layout) {
             return map(layout.size());
         }
@@ -92,6 +93,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         Cost::Allocations.add(1);
+        Gauge::AllocatedBytes.resize(0, layout.size());
         if is_mapped(layout) {
             return map(layout.size());
         }
@@ -100,6 +102,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+        Gauge::AllocatedBytes.resize(layout.size(), 0);
         if is_mapped(layout) {
             // SAFETY: `map` returned this pointer for this size, and the caller no longer uses it. A failure would only
             // leak the mapping.
@@ -114,6 +117,9 @@ unsafe impl GlobalAlloc for Allocator {
         Cost::Allocations.add(1);
         // SAFETY: the caller guarantees that `size` forms a valid layout with this alignment.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
+        if is_mapped(layout) == is_mapped(new) {
+            Gauge::AllocatedBytes.resize(layout.size(), size);
+        }
         match (is_mapped(layout), is_mapped(new)) {
             // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`.
             (false, false) => unsafe { MiMalloc.realloc(memory, layout, size) },

@@ -231,6 +231,8 @@ struct Node {
 
 impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
+        #[cfg(feature = "planted")]
+        engine::planted::plant_by_name(&std::env::var("CORELOG_PLANTED_BUG").unwrap_or_default());
         let mailbox = self.mailboxes.lock().expect("the mailbox lock is not poisoned")[io.core()].take();
         let mailbox = mailbox.expect("each core takes its mailbox only once");
         if let Some(notifier) = self.notifier.clone().filter(|_| io.core() == 0) {

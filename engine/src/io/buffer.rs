@@ -15,7 +15,7 @@ use std::ptr::NonNull;
 
 use bytes::Bytes;
 
-use crate::costs::Cost;
+use crate::costs::{Cost, Gauge};
 
 mod allocator;
 pub(crate) mod arena;
@@ -59,6 +59,7 @@ impl Buffer {
     /// and still contain old data; only [`Buffer::zeroed`] guarantees zeros.
     pub fn with_capacity(capacity: usize) -> Buffer {
         let capacity = class_capacity(capacity.max(1));
+        Gauge::AllocatedBytes.resize(0, bytes_outside_heap(capacity));
         take_pooled(capacity).unwrap_or_else(|| Buffer::allocate(capacity))
     }
 
@@ -156,6 +157,7 @@ impl std::fmt::Debug for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
+        Gauge::AllocatedBytes.resize(bytes_outside_heap(self.capacity), 0);
         match class_of(self.capacity) {
             Some(_) if return_to_pool(self) => {}
             // SAFETY: the memory was allocated with this capacity and has no other owner.
@@ -164,6 +166,11 @@ impl Drop for Buffer {
             None => unsafe { dealloc(self.memory.as_ptr(), layout(self.capacity)) },
         }
     }
+}
+
+/// Returns how many bytes of a buffer of `capacity` bytes the global allocator does not see.
+fn bytes_outside_heap(capacity: usize) -> usize {
+    class_of(capacity).map_or(0, |_| capacity)
 }
 
 fn layout(capacity: usize) -> Layout {

@@ -26,6 +26,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
+use crate::costs::Gauge;
 use crate::limits::PROCESS_OVERHEAD_BYTES;
 
 /// Oversized uses run together while they fit into the node's memory divided by this number.
@@ -258,7 +259,7 @@ impl Allowance {
             let confirmed = state.confirmed_grant();
             let ready = state.holders.values_mut().filter(|holder| holder.awaited_grant <= confirmed);
             state.woken.extend(ready.filter_map(|holder| holder.waker.take()));
-            self.0.used.store(state.used, Ordering::Relaxed);
+            Gauge::ChargedBytes.resize(self.0.used.swap(state.used, Ordering::Relaxed), state.used);
             (result, std::mem::take(&mut state.woken))
         });
         woken.into_iter().for_each(Waker::wake);

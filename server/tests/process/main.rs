@@ -20,6 +20,7 @@ mod disk_faults;
 mod explain;
 mod few_descriptors;
 mod first_checkpoint;
+mod generated;
 mod groups;
 mod host;
 mod http_api;

@@ -12,6 +12,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use super::remote_waker::RemoteWaker;
 use super::{Core, TaskGuard};
+use crate::costs::time_poll;
+use crate::io::ring::system::thread_cpu_ns;
 use crate::io::{Class, LocalFuture};
 
 thread_local! {
@@ -142,7 +144,7 @@ impl Future for CountedTask {
         task.state.scheduler.get_or_init(|| context.waker().clone());
         task.state.uncount(true);
         let future = task.future.as_mut().expect("a task must not be polled after it has completed");
-        let polled = future.as_mut().poll(&mut Context::from_waker(&task.waker));
+        let polled = time_poll(thread_cpu_ns, || future.as_mut().poll(&mut Context::from_waker(&task.waker)));
         if polled.is_ready() {
             task.future = None;
             task.alive = None;

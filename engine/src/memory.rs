@@ -28,6 +28,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
+use crate::costs::Gauge;
 use crate::limits::{
     MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
 };
@@ -76,7 +77,8 @@ pub enum Class {
     Indexes,
     /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
     RequestProcessing,
-    /// The fixed memory overhead of each partition. The amount is based on measurements of idle partitions.
+    /// The fixed memory overhead of each partition, and this core's part of the configs, ACLs, quotas and credentials.
+    /// The amounts are based on measurements.
     Partitions,
     /// Memory for the key-to-offset map that log compaction builds.
     Compaction,
@@ -94,11 +96,13 @@ pub enum Class {
     Lag,
     /// This core's part of the memory that the HTTP server uses on other threads.
     Http,
+    /// The decoded forms of the requests that are being handled, and the responses that are being built for them.
+    DecodedRequests,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 25] = [
+    pub const ALL: [Class; 26] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -124,6 +128,7 @@ impl Class {
         Class::Remote,
         Class::Lag,
         Class::Http,
+        Class::DecodedRequests,
     ];
 
     fn index(self) -> usize {
@@ -132,7 +137,10 @@ impl Class {
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
-        matches!(self, Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag | Class::Http)
+        matches!(
+            self,
+            Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag | Class::Http | Class::DecodedRequests
+        )
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -192,6 +200,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::Remote => 0,
         // Borrows from the tail cache. The HTTP server enforces its own limit.
         Class::Http => 0,
+        // Borrows from the tail cache. A request that finds nothing to borrow waits for memory of another class.
+        Class::DecodedRequests => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::ResponsesWaiting => 0,
     }
@@ -609,6 +619,7 @@ impl Reservation {
         if self.has_overdraft {
             class_budget.overdraft_bytes.set(bytes);
         }
+        Gauge::ChargedBytes.resize(self.bytes, bytes);
         let freed = bytes < self.bytes;
         self.bytes = bytes;
         if freed {

@@ -146,23 +146,6 @@ impl Api {
         )
     }
 
-    /// Returns true if this API's handler keeps the whole decoded request in memory while it waits for other cores or
-    /// nodes. All such APIs are admin APIs, which producers and consumers do not need.
-    pub fn waits_while_decoded(self) -> bool {
-        self.changes_metadata()
-            || matches!(
-                self,
-                Api::DescribeGroups
-                    | Api::ConsumerGroupDescribe
-                    | Api::ShareGroupDescribe
-                    | Api::DeleteGroups
-                    | Api::DescribeTransactions
-                    | Api::DescribeProducers
-                    | Api::DescribeShareGroupOffsets
-                    | Api::CorelogLag
-            )
-    }
-
     /// Returns true if the API is available on listeners of `endpoint_type`. As in Kafka (KIP-919), a controller
     /// listener offers only a subset of the APIs, none of which access partition data.
     pub fn is_supported_on(self, endpoint_type: EndpointType) -> bool {

@@ -18,11 +18,10 @@ use futures_lite::future;
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::handlers::{self, produce};
-use crate::large_requests::PoolPermit;
-use crate::limits;
 use crate::request::{ConnectionError, RequestContext, Response, response_memory_class, try_reserve_response};
 use crate::response_memory::{reserve_interim, wait_for_memory, with_memory};
 use crate::security::changes;
+use crate::{limits, working_memory};
 
 /// The eventual response to a request that has been started.
 #[allow(clippy::large_enum_variant, reason = "a box would be the only allocation of a Produce request")]
@@ -98,7 +97,7 @@ pub async fn start(
 ) -> Result<PendingResponse, ConnectionError> {
     match context.api_key {
         ApiKey::Produce => {
-            reserve_for_many_elements(broker, &context).await?;
+            reserve_estimate(broker, &context).await?;
             return Ok(PendingResponse::Produce(Box::pin(produce::start(broker, context, produced)).await?));
         }
         ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
@@ -109,13 +108,7 @@ pub async fn start(
     if context.api.changes_metadata() {
         changes::sync_acls(broker, &context).await;
     }
-    let (part, reservation) = reserve_for_large_request(broker, &context).await?.unzip();
-    let mut response = serve_timed(broker, &context).await?;
-    drop(part);
-    if let Some(mut reservation) = reservation {
-        reservation.shrink_to(reservation.bytes().min(response.memory));
-        response.reservation.get_or_insert(reservation);
-    }
+    let response = serve_within_memory(broker, &context).await?;
     let mut response = match try_reserve_response(broker.core.memory_budget(), response) {
         Ok(response) => response,
         // Drop the response, and build it again once memory is available.
@@ -123,7 +116,7 @@ pub async fn start(
             let bytes = response.memory;
             drop(response);
             let mut reservation = reserve(broker, &context, response_memory_class(bytes), bytes).await?;
-            let response = serve_timed(broker, &context).await?;
+            let response = serve_within_memory(broker, &context).await?;
             reservation.shrink_to(reservation.bytes().min(response.memory));
             Response { reservation: Some(reservation), ..response }
         }
@@ -148,50 +141,41 @@ async fn reserve(
     wait_for_memory(broker, &context.client, broker.core.memory_budget().empty_reservation(class), bytes).await
 }
 
-/// Reserves memory for decoding a large request and building its response. Returns `None` for a small request, which
-/// needs no such reservation.
-///
-/// The memory comes from a pool of limited size. A request that needs more than that size takes the whole pool, so such
-/// requests run one at a time.
-async fn reserve_for_large_request<'b>(
-    broker: &'b Broker,
-    context: &RequestContext,
-) -> Result<Option<(PoolPermit<'b>, Reservation)>, ConnectionError> {
-    if context.size()
-        <= if context.api.waits_while_decoded() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST }
-    {
-        return Ok(None);
+/// Runs the handler with its working memory, and again with more for as long as the handler needs more.
+async fn serve_within_memory(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let estimate = working_memory::estimate(broker, context)?;
+    let mut bytes = estimate;
+    loop {
+        let _turn = working_memory::reserve(broker, context, estimate, bytes).await?;
+        let served = serve_timed(broker, context).await.and_then(|response| match is_repeatable(context.api_key) {
+            true => working_memory::charge_response(broker, context, &response).map(|()| response),
+            false => Ok(response),
+        });
+        match served {
+            Err(ConnectionError::NeedsMemory(needed)) => {
+                let max = working_memory::max_bytes(broker, context);
+                bytes = (needed * limits::WORKING_MEMORY_GROWTH).min(max).max(needed);
+            }
+            Err(error) => return Err(error),
+            Ok(mut response) => {
+                working_memory::release(broker, context, &mut response);
+                return Ok(response);
+            }
+        }
     }
-    let pool = match context.api_key {
-        ApiKey::ListOffsets | ApiKey::DeleteRecords => &broker.large_log_requests,
-        _ => &broker.large_requests,
-    };
-    let part = pool
-        .acquire(&broker.core, &context.client, context.size() * limits::DECODED_SIZE_FACTOR)
-        .await
-        .ok_or(ConnectionError::Disconnected)?;
-    let reservation = reserve(broker, context, Memory::Responses, part.bytes).await?;
-    Ok(Some((part, reservation)))
 }
 
-/// Reserves memory for decoding a request that has very many array elements. Applies to Produce, Fetch, ShareFetch,
-/// JoinGroup and SyncGroup.
-///
-/// The memory does not come from the budget for responses, which clients can exhaust by not reading theirs.
-async fn reserve_for_many_elements(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
-    if context.has_many_elements() {
-        let bytes = (context.size() * limits::DECODED_SIZE_FACTOR)
-            .min(broker.core.memory_budget().limit(Memory::RequestProcessing));
-        let reservation = reserve(broker, context, Memory::RequestProcessing, bytes).await?;
-        context.decode_memory.borrow_mut().push(reservation);
-    }
-    Ok(())
+/// Reserves the working memory of a Produce, Fetch, ShareFetch, JoinGroup or SyncGroup request. Their handlers charge
+/// nothing more.
+async fn reserve_estimate(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
+    let estimate = working_memory::estimate(broker, context)?;
+    working_memory::reserve(broker, context, estimate, estimate).await.map(drop)
 }
 
 /// Reserves memory for the per-partition fields of a fetch response (everything except the records), if they may be
 /// large. Even a tiny incremental fetch can get a response that lists every partition of its session.
 ///
-/// Must be called before [`reserve_for_many_elements`]: taking the two reservations in a fixed order avoids deadlock.
+/// Must be called before [`reserve_estimate`]: taking the two reservations in a fixed order avoids deadlock.
 async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
     let for_request =
         if context.size() > limits::SMALL_REQUEST { context.size() * limits::FETCH_RESPONSE_FACTOR } else { 0 };
@@ -203,7 +187,7 @@ async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -
     if response_memory_class(bytes) == Memory::Responses {
         let bytes = bytes.min(broker.core.memory_budget().limit(Memory::Responses) / 2);
         let reservation = reserve(broker, context, Memory::Responses, bytes).await?;
-        context.decode_memory.borrow_mut().push(reservation);
+        context.fetch_memory.set(Some(Box::new(reservation)));
     }
     Ok(())
 }
@@ -290,10 +274,10 @@ fn serve<'c>(
         Api::CorelogDiagnostics => Box::pin(handlers::diagnostics::serve(broker, context)),
         Api::CorelogSummary => Box::pin(handlers::summary::serve(broker, context)),
         Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
-        Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
+        Api::DescribeAcls => Box::pin(handlers::acls::describe(broker, context)),
         Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),
         Api::DeleteAcls => Box::pin(handlers::acls::delete(broker, context)),
-        Api::DescribeClientQuotas => Box::pin(async { handlers::quotas::describe(broker, context) }),
+        Api::DescribeClientQuotas => Box::pin(handlers::quotas::describe(broker, context)),
         Api::AlterClientQuotas => Box::pin(handlers::quotas::alter(broker, context)),
         Api::DescribeUserScramCredentials => Box::pin(async { handlers::credentials::describe_scram(broker, context) }),
         Api::AlterUserScramCredentials => Box::pin(handlers::credentials::alter_scram(broker, context)),
@@ -363,7 +347,7 @@ async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<
         );
     }
     reserve_for_fetch_response(broker, context).await?;
-    reserve_for_many_elements(broker, context).await?;
+    reserve_estimate(broker, context).await?;
     let mut served = pin!(serve_timed(broker, context));
     let response = match waits_for_members {
         true => match future::poll_once(&mut served).await {
@@ -371,12 +355,12 @@ async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<
             // The coordinator has received the request. If the client disconnects, the member stays until its session
             // times out.
             None => {
-                context.decode_memory.take();
+                context.release_working_memory();
                 context.client.unless_closing(served).await.unwrap_or(Err(ConnectionError::Disconnected))
             }
         },
         false => served.await,
     }?;
-    context.decode_memory.take();
+    context.release_working_memory();
     Ok(reserve_interim(broker, response))
 }

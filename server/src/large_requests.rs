@@ -1,5 +1,5 @@
-//! Limits how much memory large requests may hold while they are being handled. Each kind of large request draws on a
-//! pool, whose memory comes from the core's budget for responses.
+//! Limits the working memory of the requests that cannot borrow it from the tail cache; see [`crate::working_memory`].
+//! Each kind of request draws on a pool, whose memory comes from the core's budget for responses.
 //!
 //! Invariant: one pool holds at most half of that budget. The reason is that a large request can take a long time, and
 //! its memory cannot be reclaimed in the meantime.

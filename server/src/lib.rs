@@ -57,6 +57,7 @@ pub mod security;
 pub mod sizing;
 pub mod stats;
 pub mod supervisor;
+pub mod working_memory;
 
 #[cfg(test)]
 mod docs;

@@ -91,16 +91,43 @@ pub const RESERVE_STEP_LARGE: usize = 1 << 20;
 /// batches never wait behind large uploads.
 pub const SMALL_REQUEST: usize = 64 << 10;
 
-/// Maximum size in bytes of an admin request that is decoded without charging the memory budget. Kept low, because this
-/// untracked memory adds up over all connections.
-pub const SMALL_ADMIN_REQUEST: usize = 512;
+/// Maximum size in bytes of a request whose array elements are not counted before it is decoded.
+pub const TINY_REQUEST: usize = 256;
+
+/// The working memory in bytes that a request may use without a reservation. Kept low, because this memory adds up over
+/// all connections.
+pub const UNRESERVED_WORKING_BYTES: usize = 8 << 10;
 
 /// Upper limit on the size of a fetch response without its records, as a multiple of the request size.
 pub const FETCH_RESPONSE_FACTOR: usize = 3;
 
-/// Upper limit on the memory for a decoded request and its response, as a multiple of the request size. For example, a
-/// two-letter topic name takes 5 bytes in a Metadata request and about 250 to process.
-pub const DECODED_SIZE_FACTOR: usize = 50;
+/// Upper limit on the working memory for one array element of a request, in bytes. For example, a two-letter topic name
+/// takes 5 bytes in a Metadata request and about 250 to process.
+pub const ELEMENT_BYTES: usize = 512;
+
+/// Like [`ELEMENT_BYTES`] for a request that changes the metadata, where each element can get a record or an error
+/// message with a topic name.
+pub const CHANGE_ELEMENT_BYTES: usize = 1_536;
+
+/// Upper limit on the number of copies of a request's strings that exist at once: in messages to other cores, in
+/// records, and in the response.
+pub const REQUEST_COPIES: usize = 5;
+
+/// Like [`REQUEST_COPIES`] for a request that changes the metadata. The controller and its log make further copies.
+pub const CHANGE_REQUEST_COPIES: usize = 12;
+
+/// Returns the most working memory that one request may need, in bytes: half of the node's memory, and at least enough
+/// for the smallest limit on array elements.
+pub fn max_working_bytes(memory_bytes: u64) -> usize {
+    (memory_bytes as usize / 2).max(64 << 20)
+}
+
+/// How much more working memory a request reserves than it needed when its handler ran out. A higher factor repeats less
+/// work, and keeps more memory from other requests.
+pub const WORKING_MEMORY_GROWTH: usize = 3;
+
+/// How long a ListOffsets or DeleteRecords request may wait for its partitions if its working memory is oversized.
+pub const MAX_OVERSIZED_WAIT: Duration = Duration::from_secs(10);
 
 /// How many potentially huge responses, such as group or producer descriptions, a core builds at once. They can be far
 /// larger than their requests, so their memory use is not known in advance.
@@ -113,7 +140,7 @@ pub const MAX_UNRESERVED_ELEMENTS: usize = 4_000;
 /// Returns the maximum total number of array elements in one request: one per 4 KiB of the node's memory, and at least
 /// 65,536.
 ///
-/// Processing an element takes up to 500 bytes, about an eighth of 4 KiB. A request can thus use about an eighth of the
+/// [`ELEMENT_BYTES`] is an eighth of 4 KiB. A request can thus use an eighth of the
 /// memory, and can still list every partition of the node. The minimum is for share consumers, which may acknowledge
 /// each record in a separate element.
 pub fn max_request_elements(memory_bytes: u64) -> usize {

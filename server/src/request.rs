@@ -15,7 +15,6 @@ use engine::limits::WAITER_BYTES;
 use engine::memory::{Class as Memory, MemoryBudget, Reservation};
 use engine::node::coordinators::Stopping;
 use engine::protocol::frame::PREFIX_BYTES;
-use engine::protocol::messages::{FetchRequest, JoinGroupRequest, ProduceRequest, ShareFetchRequest, SyncGroupRequest};
 use engine::protocol::{
     ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
 };
@@ -25,6 +24,7 @@ use smallvec::SmallVec;
 use crate::apis::Api;
 use crate::client::Client;
 use crate::quota::QuotaManager;
+use crate::working_memory::WorkingMemory;
 use crate::{limits, stats};
 
 /// Which other requests on the same connection may be processed concurrently with a request.
@@ -58,6 +58,23 @@ pub enum ConnectionError {
     /// The request has more array elements in total than the given limit.
     #[error("the request has more than {0} array elements (such as partitions); the limit grows with --memory")]
     TooManyElements(usize),
+    /// Handling the request would take more working memory than one request may have.
+    #[error(
+        "the {} request needs at least {bytes} bytes of memory, but the limit is {max}; send smaller requests, or raise \
+         --memory",
+        api_key.name()
+    )]
+    ExceedsMemory {
+        /// The API key in the request header.
+        api_key: ApiKey,
+        /// The working memory that the request needs.
+        bytes: usize,
+        /// The limit on the request's working memory.
+        max: usize,
+    },
+    /// The handler needs the given bytes of working memory. The dispatcher waits for them and runs the handler again.
+    #[error("the request needs {0} bytes of memory")]
+    NeedsMemory(usize),
     /// The API or its version is not supported.
     #[error("API {} version {version} is not supported", api_key.name())]
     Unsupported {
@@ -92,7 +109,9 @@ impl ConnectionError {
     pub fn count(&self, rejections: &RequestRejections) {
         match self {
             ConnectionError::Unauthenticated(_) | ConnectionError::Disconnected => {}
-            ConnectionError::TooManyElements(_) => rejections.size.add(1),
+            ConnectionError::TooManyElements(_)
+            | ConnectionError::ExceedsMemory { .. }
+            | ConnectionError::NeedsMemory(_) => rejections.size.add(1),
             ConnectionError::Malformed(_) => rejections.malformed.add(1),
             ConnectionError::Unsupported { .. } => rejections.unsupported.add(1),
             ConnectionError::Encode(_) | ConnectionError::StaleMetadata | ConnectionError::Stopping => {
@@ -140,8 +159,10 @@ pub struct RequestContext {
     max_elements: usize,
     /// Memory reserved for the frame.
     reservation: RefCell<Reservation>,
-    /// For a large request, the memory reserved for its decoded form and its response.
-    pub decode_memory: RefCell<Vec<Reservation>>,
+    /// The memory reserved for the request's decoded form, and for building its response.
+    pub working_memory: RefCell<WorkingMemory>,
+    /// For a large fetch, the memory reserved for its response without the records.
+    pub fetch_memory: Cell<Option<Box<Reservation>>>,
 }
 
 impl RequestContext {
@@ -184,7 +205,8 @@ impl RequestContext {
             max_elements,
             frame,
             reservation: RefCell::new(reservation),
-            decode_memory: RefCell::default(),
+            working_memory: RefCell::default(),
+            fetch_memory: Cell::default(),
             acl_state: Cell::new(AclState::Unchecked),
         })
     }
@@ -226,30 +248,39 @@ impl RequestContext {
     /// If the body is malformed or has too many array elements.
     pub fn decode<'a, R: Request<'a>>(&'a self) -> Result<R, ConnectionError> {
         let mut decoder = Decoder::with_max_elements(self.body(), self.max_elements);
-        R::decode(&mut decoder, self.version).map_err(|error| match error {
+        R::decode(&mut decoder, self.version).map_err(|error| self.decode_error(error))
+    }
+
+    /// Returns the total number of array elements in the request, without allocating memory.
+    ///
+    /// # Errors
+    /// Like [`RequestContext::decode`].
+    pub fn count_elements(&self) -> Result<usize, ConnectionError> {
+        match self.api_key.count_elements(self.version, self.body(), self.max_elements) {
+            // ApiVersions responds to an unknown version without decoding the request.
+            Err(DecodeError::UnsupportedVersion { .. }) => Ok(0),
+            counted => counted.map_err(|error| self.decode_error(error)),
+        }
+    }
+
+    fn decode_error(&self, error: DecodeError) -> ConnectionError {
+        match error {
             DecodeError::TooManyElements if self.max_elements < MAX_ELEMENTS => {
                 ConnectionError::TooManyElements(self.max_elements)
             }
             error => error.into(),
-        })
+        }
     }
 
-    /// Returns true if the request has so many array elements that its decoded form is far larger than its frame. Only
-    /// checks Produce, Fetch, ShareFetch, JoinGroup and SyncGroup.
-    pub fn has_many_elements(&self) -> bool {
-        fn exceeds_limit<'a, R: Request<'a>>(context: &'a RequestContext) -> bool {
-            let mut decoder = Decoder::with_max_elements(context.body(), limits::MAX_UNRESERVED_ELEMENTS);
-            matches!(R::decode(&mut decoder, context.version), Err(DecodeError::TooManyElements))
-        }
-        self.size() > limits::SMALL_REQUEST
-            && match self.api_key {
-                ApiKey::Produce => exceeds_limit::<ProduceRequest<'_>>(self),
-                ApiKey::Fetch => exceeds_limit::<FetchRequest<'_>>(self),
-                ApiKey::ShareFetch => exceeds_limit::<ShareFetchRequest<'_>>(self),
-                ApiKey::JoinGroup => exceeds_limit::<JoinGroupRequest<'_>>(self),
-                ApiKey::SyncGroup => exceeds_limit::<SyncGroupRequest<'_>>(self),
-                _ => false,
-            }
+    /// Releases the working memory, and the memory for the response of a fetch.
+    pub fn release_working_memory(&self) {
+        self.working_memory.take();
+        self.fetch_memory.take();
+    }
+
+    /// Returns how long the request may wait for its partitions if the client allows `wait`.
+    pub fn limit_wait(&self, wait: Duration) -> Duration {
+        if self.working_memory.borrow().is_oversized() { wait.min(limits::MAX_OVERSIZED_WAIT) } else { wait }
     }
 
     /// Returns the encoded request without its header.
@@ -358,7 +389,7 @@ impl RequestContext {
         let is_reserved = waiting.is_some();
         if let Some(waiting) = waiting {
             self.reservation.replace(waiting);
-            self.decode_memory.take();
+            self.release_working_memory();
         }
         is_reserved
     }

@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 
 use super::Context;
+use crate::io::BYTES_COPIED_PER_COST;
 use crate::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, ResourceType};
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of ACLs that one request may create or delete (Kafka's `AclControlManager.MAX_RECORDS_PER_USER_OP`).
 pub(crate) const MAX_CHANGES_PER_REQUEST: usize = 10_000;
+/// Maximum total size of the ACLs that one request may delete, in bytes. An ACL counts once for each filter that matches
+/// it. The limit fits the maximum number of ACLs with 300 bytes of names each.
+pub const MAX_DELETED_BYTES: usize = 8 << 20;
 
 /// Creates ACLs and returns one result per binding. Creating an existing ACL succeeds.
 pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -> Vec<Result<(), ApiError>> {
@@ -32,7 +36,9 @@ const ACLS_PER_COST: usize = 10;
 
 /// Deletes ACLs. Returns the ACLs that each filter matched.
 pub(super) async fn delete(context: &mut Context<'_>, filters: &[AclFilter]) -> Vec<Result<Vec<AclBinding>, ApiError>> {
-    let (mut to_delete, mut reported) = (BTreeSet::new(), 0);
+    let mut to_delete = BTreeSet::new();
+    let mut reported = 0;
+    let mut reported_bytes = 0;
     let mut results = Vec::with_capacity(filters.len());
     for filter in filters {
         // An ACL is reported once per matching filter, so the size of the response must be limited too.
@@ -40,18 +46,33 @@ pub(super) async fn delete(context: &mut Context<'_>, filters: &[AclFilter]) -> 
             results.push(Err(api_error));
             continue;
         }
-        let compared = if filter.exact_name().is_some() { 0 } else { context.image.acls.len() };
-        context.yield_budget.spend(1 + compared / ACLS_PER_COST).await;
-        let matching: Vec<_> = context.image.acls.matching(filter).collect();
-        let result = check_change_limit(to_delete.len() + matching.len().saturating_sub(1));
+        context.yield_budget.spend(1 + context.image.acls.len() / ACLS_PER_COST).await;
+        let mut bytes = reported_bytes;
+        let fits = |binding: &AclBinding| {
+            bytes += binding.bytes();
+            bytes <= MAX_DELETED_BYTES
+        };
+        let matching: Vec<_> = context.image.acls.matching(filter).take_while(fits).collect();
+        context.yield_budget.spend((bytes - reported_bytes) / BYTES_COPIED_PER_COST).await;
+        let result = check_change_limit(to_delete.len() + matching.len().saturating_sub(1))
+            .and_then(|()| check_deleted_bytes(bytes));
         if result.is_ok() {
             to_delete.extend(matching.iter().cloned());
             reported += matching.len();
+            reported_bytes = bytes;
         }
         results.push(result.map(|()| matching));
     }
     context.records.extend(to_delete.into_iter().map(|binding| MetadataRecord::Acl { binding, removed: true }));
     results
+}
+
+fn check_deleted_bytes(bytes: usize) -> Result<(), ApiError> {
+    if bytes <= MAX_DELETED_BYTES {
+        return Ok(());
+    }
+    let reason = format!("Cannot delete more than {} MiB of ACLs in one request.", MAX_DELETED_BYTES >> 20);
+    Err(ApiError::new(ErrorCode::PolicyViolation, reason))
 }
 
 fn check_change_limit(used: usize) -> Result<(), ApiError> {

@@ -3,6 +3,7 @@
 //! The changes to one resource are atomic, and resources are independent of each other. Only values that change produce
 //! records. Error messages match Kafka's `ConfigAdminManager`, `DynamicBrokerConfig` and `ConfigurationControlManager`.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
@@ -23,6 +24,9 @@ const SUBTRACT: i8 = 3;
 /// [`crate::io::YieldBudget`] to decide when to let other tasks run.
 const RESOURCE_COST: usize = 10;
 
+/// Maximum total size of the lists that the APPEND and SUBTRACT operations of one request may result in, in bytes.
+pub const MAX_EDITED_BYTES: usize = 4 << 20;
+
 type Results = Vec<(ConfigResource, Result<(), ApiError>)>;
 type Configs = BTreeMap<String, String>;
 
@@ -31,12 +35,13 @@ pub(super) async fn incremental(
     resources: &[(ConfigResource, Vec<ConfigChange>)],
     validate_only: bool,
 ) -> Results {
+    let edited_bytes = Cell::new(0);
     let checked_changes = |target: &ConfigTarget<'_>, changes: &[ConfigChange]| -> Result<Configs, ApiError> {
         check_unique(changes.iter().map(|change| change.name.as_str()))?;
         let is_null = |change: &&ConfigChange| change.operation != DELETE && change.value.is_none();
         check_no_nulls(changes.iter().filter(is_null).map(|change| change.name.as_str()))?;
         target.check_dynamic(changes.iter().map(|change| (change.operation != DELETE, change.name.as_str())))?;
-        changed(target, changes)
+        changed(target, changes, &edited_bytes)
     };
     alter_each(context, resources, validate_only, checked_changes).await
 }
@@ -314,7 +319,12 @@ fn check_no_nulls<'n>(nulls: impl Iterator<Item = &'n str>) -> Result<(), ApiErr
     Err(ApiError::new(ErrorCode::InvalidRequest, format!("Null value not supported for : {}", nulls.join(", "))))
 }
 
-fn changed(target: &ConfigTarget<'_>, changes: &[ConfigChange]) -> Result<Configs, ApiError> {
+/// Returns the configs after `changes`. `edited_bytes` sums up the sizes of the lists that the request has edited.
+fn changed(
+    target: &ConfigTarget<'_>,
+    changes: &[ConfigChange],
+    edited_bytes: &Cell<usize>,
+) -> Result<Configs, ApiError> {
     let mut configs = target.current.clone();
     for change in changes {
         let value = change.value.clone().unwrap_or_default();
@@ -323,6 +333,12 @@ fn changed(target: &ConfigTarget<'_>, changes: &[ConfigChange]) -> Result<Config
             DELETE => drop(configs.remove(&change.name)),
             APPEND | SUBTRACT => {
                 let value = edited_list(target, change, &value)?;
+                edited_bytes.update(|bytes| bytes + value.len());
+                if edited_bytes.get() > MAX_EDITED_BYTES {
+                    let reason =
+                        format!("Cannot edit more than {} MiB of lists in one request.", MAX_EDITED_BYTES >> 20);
+                    return Err(ApiError::new(ErrorCode::PolicyViolation, reason));
+                }
                 configs.insert(change.name.clone(), value);
             }
             unknown => {

@@ -4,8 +4,8 @@
 //! reply. The caller must make the records durable and apply them before it sends the reply. This module does no I/O
 //! and reads no clock.
 
-pub(crate) mod acls;
-pub(crate) mod alter;
+pub mod acls;
+pub mod alter;
 pub mod balancer;
 pub mod brokers;
 pub mod describe;

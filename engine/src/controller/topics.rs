@@ -24,7 +24,7 @@ use crate::stats::limits::Limit;
 pub const MAX_NAME_BYTES: usize = 249;
 /// Maximum number of partitions that one request may create (Kafka's
 /// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
-pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
+pub const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
 /// The estimated CPU cost of describing one topic's configs. A long request adds up such costs so that it yields to
 /// other tasks regularly; see [`crate::io::YieldBudget`].
 const DESCRIBE_COST: usize = 50;

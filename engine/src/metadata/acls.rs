@@ -361,7 +361,13 @@ impl Acls {
         if denied.contains(WILDCARD) {
             return false;
         }
-        let has_denied_prefix = |name: &str| denied_prefixes.iter().any(|prefix| name.starts_with(prefix));
+        // Without the prefixes that extend another one, only the nearest smaller prefix can match a name.
+        let mut shortest: Vec<&str> = denied_prefixes.into_iter().collect();
+        shortest.dedup_by(|longer, shorter| longer.starts_with(*shorter));
+        let has_denied_prefix = |name: &str| {
+            let smaller = &shortest[..shortest.partition_point(|prefix| *prefix <= name)];
+            smaller.last().is_some_and(|prefix| name.starts_with(prefix))
+        };
         let by_name = |name: &str| name == WILDCARD || !denied.contains(name) && !has_denied_prefix(name);
         patterns(PatternType::Literal, Permission::Allow).any(by_name)
             || patterns(PatternType::Prefixed, Permission::Allow).any(|prefix| !has_denied_prefix(prefix))

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use super::acls::Acls;
+use super::acls::{AclBinding, Acls};
 use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
@@ -36,6 +36,13 @@ const MAX_DELETED_TOPIC_IDS: usize = 10_000;
 /// This is an average. For example, a topic's first config costs more than later ones, because it allocates the map
 /// that holds them.
 const SETTING_BYTES: usize = 500;
+
+impl AclBinding {
+    /// Returns the bytes with which this ACL counts towards [`MetadataImage::setting_bytes`].
+    pub fn bytes(&self) -> usize {
+        SETTING_BYTES + self.resource.name.len() + self.rule.principal.len() + self.rule.host.len()
+    }
+}
 
 /// The cluster's metadata at one offset of the metadata log.
 #[derive(Debug, Clone, PartialEq)]
@@ -95,7 +102,7 @@ pub struct MetadataImage {
     /// The configs of groups and client metrics subscriptions, by resource type and name.
     pub resource_configs: Map<(ResourceKind, String), BTreeMap<String, String>>,
     /// Estimated memory use of all configs, ACLs, quotas and credentials, in bytes.
-    pub(crate) setting_bytes: usize,
+    pub setting_bytes: usize,
 }
 
 impl Default for MetadataImage {
@@ -286,9 +293,7 @@ impl MetadataImage {
                 let value = self.resource_config(*kind, resource).and_then(|configs| configs.get(name));
                 value.map_or(0, |value| resource.len() + bytes(name, Some(value)))
             }
-            MetadataRecord::Acl { binding, .. } if self.acls.contains(binding) => {
-                SETTING_BYTES + binding.resource.name.len() + binding.rule.principal.len() + binding.rule.host.len()
-            }
+            MetadataRecord::Acl { binding, .. } if self.acls.contains(binding) => binding.bytes(),
             MetadataRecord::ClientQuota { entity, key, .. } => {
                 let is_set = self.quotas.get(entity).is_some_and(|values| values.contains_key(key));
                 let names = entity.values().flatten().map(String::len).sum::<usize>();

@@ -260,7 +260,7 @@ impl Core {
         }
         let is_lost = |id: PartitionId| start.has_unknown_loss || start.locations.recreated.contains(&id);
         shard.create_missing_partitions(&start.image, |id| is_lost(id) && !config.accept_loss);
-        shard.update_partition_memory();
+        shard.update_partition_memory(&start.image);
         shard.moves.resume_moves(start.locations.moves).await;
         journal.wait_until_flushed_or_failed(&self.0.failure).await;
         if self.0.failure.is_set() {

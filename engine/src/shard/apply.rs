@@ -59,7 +59,7 @@ impl Shard {
             self.apply_queue.is_busy.set(true);
             match self.apply(&image, &delta).await {
                 Ok(()) => {
-                    self.update_partition_memory();
+                    self.update_partition_memory(&image);
                     self.coordinators.open_coordinators(&image, &delta);
                 }
                 Err(error) => self.context.failure.set(format!("disk error while applying a topic change: {error}")),
@@ -165,10 +165,13 @@ impl Shard {
         }
     }
 
-    /// Reserves a fixed amount of this shard's memory budget for each partition that it now has. The budget's limit is
-    /// not checked here, because the controller has already verified that the partitions fit.
-    pub(crate) fn update_partition_memory(&self) {
-        self.partition_memory.borrow_mut().force_resize(self.context.partitions.borrow().len() * PARTITION_BYTES);
+    /// Reserves a fixed amount of this shard's memory budget for each partition that it now has, and its part of the
+    /// memory of the settings. The budget's limit is not checked here, because the controller has already verified that
+    /// both fit.
+    pub(crate) fn update_partition_memory(&self, image: &MetadataImage) {
+        let partition_bytes = self.context.partitions.borrow().len() * PARTITION_BYTES;
+        let setting_bytes = image.setting_bytes / self.context.shards;
+        self.partition_memory.borrow_mut().force_resize(partition_bytes + setting_bytes);
     }
 
     fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {

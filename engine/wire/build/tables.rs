@@ -22,7 +22,13 @@ pub(crate) fn rust_api_key(items: &[Item]) -> String {
     for item in items {
         line!(out, "ApiKey::{},", item.name);
     }
-    line!(out, "];\n}}");
+    line!(out, "];");
+    line!(out, "fn decode_request(self, d: &mut Decoder<'_>, version: i16) -> Result<(), DecodeError> {{");
+    line!(out, "match self {{");
+    for name in items.iter().map(|item| &item.name) {
+        line!(out, "ApiKey::{name} => messages::{name}Request::decode(d, version).map(drop),");
+    }
+    line!(out, "}}\n}}\n}}");
     line!(out, "const INFO: [ApiInfo; {}] = [", items.len());
     for item in items {
         let Range { lo, hi } = item.versions;

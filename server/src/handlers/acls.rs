@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use engine::controller::acls::MAX_DELETED_BYTES;
 use engine::controller::{ControllerReply, ControllerRequest};
+use engine::io::YieldBudget;
 use engine::metadata::acls::{
     AclBinding, AclFilter, AclRule, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
@@ -24,11 +26,16 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// Wire code of `ANY` in the enum fields of an ACL filter.
 const ANY: i8 = 1;
 /// Wire code of `PatternType.MATCH`, which selects all patterns that apply to a resource name.
 const MATCH: i8 = 2;
+/// The memory for describing an ACL, as a multiple of its stored size: a copy, and the encoded response as it grows.
+const DESCRIBED_COPIES: usize = 3;
+/// The memory for deleting an ACL, as a multiple of its stored size. The controller and its log make further copies.
+const DELETED_COPIES: usize = 8;
 
 /// Checks that the client may perform `operation` on the cluster and that an authorizer is configured.
 fn check_access(broker: &Broker, context: &RequestContext, operation: Operation) -> Result<(), ApiError> {
@@ -88,7 +95,7 @@ impl WireFilter<'_> {
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeAclsRequest<'_> = context.decode()?;
     let filter = WireFilter {
         kind: request.resource_type_filter,
@@ -104,7 +111,10 @@ pub fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, C
     let image = broker.image();
     let mut found: BTreeMap<ResourcePattern, Vec<AclRule>> = BTreeMap::new();
     if let Ok(filter) = &filter {
+        let yield_budget = YieldBudget::new(broker.io());
         for binding in image.acls.matching(filter) {
+            yield_budget.spend(1).await;
+            charge(broker, context, DESCRIBED_COPIES * binding.bytes())?;
             found.entry(binding.resource).or_default().push(binding.rule);
         }
     }
@@ -199,6 +209,7 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
         })
         .collect();
     let valid: Vec<_> = filters.iter().filter_map(|filter| filter.as_ref().ok().cloned()).collect();
+    charge(broker, context, DELETED_COPIES * (valid.len() * broker.image().setting_bytes).min(MAX_DELETED_BYTES))?;
     let Some(ControllerReply::DeleteAcls(deleted)) =
         submit(broker, context, ControllerRequest::DeleteAcls(valid)).await
     else {

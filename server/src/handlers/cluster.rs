@@ -28,10 +28,12 @@ use engine::protocol::{ApiError, ErrorCode, Str};
 
 use super::{check_timeout, error_fields};
 use crate::broker::Broker;
+use crate::limits::{CHANGE_ELEMENT_BYTES, ELEMENT_BYTES};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
 /// valid name, so a truncated name stays invalid.
@@ -110,6 +112,9 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
         (None, Ok(kind)) => partitions_needing_election(&image, *kind, &YieldBudget::new(broker.io())).await,
         (None, Err(_)) => Vec::new(),
     };
+    if request.topic_partitions.is_none() {
+        charge(broker, context, topics.iter().map(|(_, indexes)| indexes.len() * CHANGE_ELEMENT_BYTES).sum())?;
+    }
     let partitions: Vec<_> =
         topics.iter().flat_map(|(name, indexes)| indexes.iter().map(|index| (truncate_name(name), *index))).collect();
     let error_code = kind.as_ref().err().map_or(ErrorCode::None, |rejected| rejected.error).code();
@@ -223,6 +228,7 @@ pub async fn list_reassignments(broker: &Rc<Broker>, context: &RequestContext) -
             removing_replicas: state.removing.clone(),
         });
         let topic = OngoingTopicReassignment { name: Str::Borrowed(&topic.name), partitions: partitions.collect() };
+        charge(broker, context, topic.partitions.len() * 2 * ELEMENT_BYTES)?;
         topics.extend(Some(topic).filter(|topic| !topic.partitions.is_empty()));
     }
     let (error_code, error_message) = error_fields(&allowed);
@@ -243,7 +249,7 @@ pub async fn update_features(broker: &Rc<Broker>, context: &RequestContext) -> R
     let results = request.feature_updates.iter().map(|update| UpdatableFeatureResult {
         feature: update.feature.clone(),
         error_code,
-        error_message: error_message.clone(),
+        error_message: error_message.as_deref().map(|text| text[..text.floor_char_boundary(ELEMENT_BYTES)].into()),
     });
     let results = if context.version <= 1 { results.collect() } else { Vec::new() };
     context.respond(&UpdateFeaturesResponse {

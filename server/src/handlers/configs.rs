@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use engine::controller::alter::MAX_EDITED_BYTES;
 use engine::controller::describe::{ConfigEntry, describe as describe_resource};
 use engine::controller::request::{ConfigChange, ConfigResource};
 use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::YieldBudget;
+use engine::io::{BYTES_COPIED_PER_COST, YieldBudget};
 use engine::metadata::configs::broker_configs::listener_prefix;
-use engine::metadata::configs::config_docs;
+use engine::metadata::configs::{MAX_VALUE_BYTES, config_docs};
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
@@ -20,22 +21,23 @@ use engine::protocol::messages::list_config_resources::{
 use engine::protocol::messages::{alter_configs, incremental_alter_configs};
 use engine::protocol::{ApiError, ErrorCode, Shared, Str};
 
+use super::error_fields;
 use super::loggers::{self, DELETE};
-use super::{error_fields, exclusive_response_permit, response_permit};
 use crate::broker::Broker;
+use crate::limits::{CHANGE_REQUEST_COPIES, ELEMENT_BYTES};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::node::{is_security_config, is_store_config};
 use crate::security::tls::Tls;
 use crate::security::{changes, reload};
+use crate::working_memory::charge;
 
 /// Cost of describing one resource's configs, in units of work. A long loop reports its work to a [`YieldBudget`],
 /// which decides when to yield to other tasks.
 const DESCRIBE_COST: usize = 50;
-/// DescribeConfigs requests with more resources than this run one at a time per core, because each resource takes about
-/// 10 kB of memory until the response is encoded.
-const EXCLUSIVE_RESOURCE_THRESHOLD: usize = 100;
+/// The first code of the operations that edit a list: APPEND and SUBTRACT.
+const FIRST_LIST_OPERATION: i8 = 2;
 
 /// Key for caching DescribeConfigs results. Resources with equal keys have identical configs, so they can share one
 /// result.
@@ -72,10 +74,6 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
     let request: DescribeConfigsRequest<'_> = context.decode()?;
     let image = broker.image();
     let yield_budget = YieldBudget::new(broker.io());
-    let _permit = match request.resources.len() > EXCLUSIVE_RESOURCE_THRESHOLD {
-        true => exclusive_response_permit(broker).await,
-        false => response_permit(broker).await,
-    };
     // Identical descriptions are built and encoded only once. Most topics have no overrides.
     let mut cache: BTreeMap<DescriptionKey<'_>, Shared<DescribeConfigsResourceResult<'_>>> = BTreeMap::new();
     let mut results = Vec::with_capacity(request.resources.len());
@@ -102,6 +100,9 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
                 let entries = select_entries(requested, entries, &yield_budget).await;
                 let shown = |entry| entry_result(entry, request.include_synonyms, request.include_documentation);
                 result.configs = entries.into_iter().map(shown).collect();
+                let bytes = result.configs.iter().map(described_bytes).sum();
+                yield_budget.spend(bytes / BYTES_COPIED_PER_COST).await;
+                charge(broker, context, bytes)?;
                 if wants_all {
                     cache.insert(cache_key, result.configs.clone());
                 }
@@ -133,6 +134,13 @@ async fn select_entries(
         named.extend(entries.remove(&**key));
     }
     named
+}
+
+/// Returns the memory that `entry` takes in a response, before and after it is encoded.
+fn described_bytes(entry: &DescribeConfigsResourceResult<'_>) -> usize {
+    let texts = [&entry.value, &entry.documentation].into_iter().chain(entry.synonyms.iter().map(|it| &it.value));
+    let text_bytes: usize = texts.flatten().map(|text| text.len()).sum();
+    2 * size_of_val(entry) * (1 + entry.synonyms.len()) + 3 * text_bytes
 }
 
 fn entry_result(entry: ConfigEntry, synonyms: bool, documentation: bool) -> DescribeConfigsResourceResult<'static> {
@@ -183,6 +191,10 @@ pub async fn alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 /// If the request is malformed or the node is shutting down.
 pub async fn incremental_alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: incremental_alter_configs::IncrementalAlterConfigsRequest<'_> = context.decode()?;
+    // An edit of a list stores the whole list, however short the request is.
+    let changes = request.resources.iter().flat_map(|resource| &resource.configs);
+    let edits = changes.filter(|change| change.config_operation >= FIRST_LIST_OPERATION).count();
+    charge(broker, context, CHANGE_REQUEST_COPIES * (edits * MAX_VALUE_BYTES).min(MAX_EDITED_BYTES))?;
     let resources = request.resources.iter().map(|resource| {
         let changes = resource.configs.iter().map(|config| ConfigChange {
             name: config.name.to_string(),
@@ -412,6 +424,7 @@ pub fn list_resources(broker: &Broker, context: &RequestContext) -> Result<Respo
                 set.map(|(_, name)| name.as_str()).collect()
             }
         };
+        charge(broker, context, names.iter().map(|name| ELEMENT_BYTES / 4 + 2 * name.len()).sum())?;
         let resource = |name| ListedResource { resource_name: Str::Borrowed(name), resource_type };
         config_resources.extend(names.into_iter().map(resource));
     }

@@ -16,10 +16,12 @@ use engine::protocol::{ApiError, ErrorCode, Str};
 
 use super::error_fields;
 use crate::broker::Broker;
+use crate::limits::ELEMENT_BYTES;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 fn authorize_cluster(broker: &Broker, context: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     authorize(broker, context, operation, Resource::Cluster)
@@ -49,7 +51,10 @@ pub fn describe_scram(broker: &Broker, context: &RequestContext) -> Result<Respo
         Some(users) => users.iter().for_each(|user| {
             names.entry(&user.name).and_modify(|twice| *twice = true).or_insert(false);
         }),
-        None => names.extend(image.scram.keys().map(|name| (name.as_str(), false))),
+        None => {
+            charge(broker, context, image.scram.keys().map(|name| ELEMENT_BYTES + 2 * name.len()).sum())?;
+            names.extend(image.scram.keys().map(|name| (name.as_str(), false)));
+        }
     }
     let results = names.into_iter().map(|(user, twice)| {
         let reject = |error: ErrorCode, reason: String| DescribeUserScramCredentialsResult {

@@ -31,6 +31,7 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// First DescribeLogDirs version with a top-level error code.
 const TOP_LEVEL_ERROR_VERSION: i16 = 3;
@@ -60,7 +61,7 @@ pub async fn delete_records(broker: &Rc<Broker>, context: &RequestContext) -> Re
         }
     }
     let now = broker.io().now();
-    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::MAX_DELETE_WAIT);
+    let deadline = flush_deadline(now, request.timeout_ms).min(now + context.limit_wait(limits::MAX_DELETE_WAIT));
     let delete = |parts| Request::DeleteRecords(DeleteRecords { deadline, parts });
     fan_out.send(delete, results!(DeleteRecords)).await?.for_each(|(position, deleted)| results[position] = deleted);
     let requested = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
@@ -91,21 +92,23 @@ pub async fn describe_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Res
         let error_code = if context.version >= TOP_LEVEL_ERROR_VERSION { error.code() } else { 0 };
         return context.respond(&DescribeLogDirsResponse { error_code, ..Default::default() });
     }
-    let wanted = request.topics.as_ref().map(|topics| {
-        let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(|partition| (&*topic.topic, *partition)));
-        all.collect::<BTreeSet<_>>()
-    });
+    let yield_budget = YieldBudget::new(broker.io());
+    let mut wanted: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
+    for topic in request.topics.iter().flatten() {
+        yield_budget.spend(1 + topic.partitions.len()).await;
+        wanted.entry(&topic.topic).or_default().extend(&topic.partitions);
+    }
+    // The shards report all their logs. A topic with one partition needs the most memory for each.
+    charge(broker, context, broker.image().partition_count * 2 * limits::ELEMENT_BYTES)?;
     let sizes: Vec<_> = (0..broker.core.shards()).map(|shard| broker.core.request(shard, Request::LogSizes)).collect();
     let (image, paths) = (broker.image(), log_dirs(broker));
     let mut by_dir: Vec<BTreeMap<&str, Vec<DescribeLogDirsPartition>>> = vec![BTreeMap::new(); paths.len()];
-    let yield_budget = YieldBudget::new(broker.io());
     for sizes in sizes {
         let Some(Reply::LogSizes(sizes)) = sizes.await else { return Err(ConnectionError::Stopping) };
         for LogSize { id, bytes, offset_lag, data_dir, copy } in sizes {
             yield_budget.spend(1).await;
             let Some(topic) = image.topics.get(&id.topic_id) else { continue };
-            let is_wanted = |wanted: &BTreeSet<_>| wanted.contains(&(topic.name.as_str(), id.partition));
-            if wanted.as_ref().is_none_or(is_wanted) {
+            if request.topics.is_none() || wanted.get(&*topic.name).is_some_and(|all| all.contains(&id.partition)) {
                 let mut add = |dir: usize, partition| by_dir[dir].entry(&topic.name).or_default().push(partition);
                 add(data_dir, describe_partition(id, bytes, offset_lag));
                 if let Some(LogCopy { data_dir, bytes, offset_lag }) = copy {
@@ -201,6 +204,7 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, context: &RequestContext) -
     );
     let mut topics: BTreeMap<&str, Vec<AlterReplicaLogDirPartitionResult>> = BTreeMap::new();
     for ((topic, partition_index), error) in requested.into_iter().zip(results) {
+        yield_budget.spend(1).await;
         let result = AlterReplicaLogDirPartitionResult { partition_index, error_code: error.code() };
         topics.entry(topic).or_default().push(result);
     }

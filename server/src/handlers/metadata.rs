@@ -25,13 +25,15 @@ use engine::protocol::messages::metadata::{
 use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
 
 use super::cluster::authorize_cluster;
-use super::topics::MutationQuota;
-use super::{error_fields, response_permit, route};
+use super::topics::{MutationQuota, creation_bytes};
+use super::{error_fields, route};
 use crate::broker::Broker;
+use crate::limits::ELEMENT_BYTES;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{AUTHORIZED_OPERATIONS_OMITTED, allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// First Metadata version that supports looking up topics by id.
 const TOPIC_ID_VERSION: i16 = 12;
@@ -39,6 +41,10 @@ const TOPIC_ID_VERSION: i16 = 12;
 /// Number of described partitions that count as one unit of work. A long loop reports its work to a [`YieldBudget`],
 /// which decides when to yield to other tasks.
 const PARTITIONS_PER_COST: usize = 8;
+
+/// The memory for describing a partition, before and after the response is encoded, and the same for each replica.
+const PARTITION_BYTES: usize = 160;
+const REPLICA_BYTES: usize = 32;
 
 /// Handles Metadata: returns brokers, topics and partition leaders. Creates missing topics if both the request and the
 /// broker config allow it.
@@ -55,30 +61,38 @@ pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
     let image = broker.image();
     let requested = request.topics.as_deref().filter(|topics| context.version > 0 || !topics.is_empty());
     let yield_budget = YieldBudget::new(broker.io());
-    let mut permit = None;
     let mut topics: Vec<MetadataResponseTopic<'_>> = match requested {
         None => {
-            permit = Some(response_permit(broker).await);
             let mut topics = Vec::new();
             for topic in image.names.keys().filter_map(|name| image.topic(name)) {
                 yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
                 if allows(broker, context, Operation::Describe, Resource::Topic(&topic.name)) {
+                    charge(broker, context, described_bytes(topic))?;
                     topics.push(topic_metadata(&image, topic));
                 }
             }
             topics
         }
         Some(requested) => {
+            // As in Kafka, a topic that is requested twice is returned once.
+            let mut seen = BTreeSet::new();
+            let mut distinct = Vec::new();
+            for requested in requested {
+                yield_budget.spend(1).await;
+                let name = requested.name.as_deref();
+                // A topic is found by its id regardless of the name.
+                if seen.insert((requested.topic_id, name.filter(|_| requested.topic_id.is_zero()))) {
+                    let found = route::find_topic(&image, name.unwrap_or_default(), requested.topic_id);
+                    charge(broker, context, found.map_or(0, described_bytes))?;
+                    distinct.push(requested);
+                }
+            }
             let creation_errors = match request.allow_auto_topic_creation && broker.limits.auto_create_topics {
-                true => auto_create_topics(broker, context, &image, requested).await,
+                true => auto_create_topics(broker, context, &image, requested).await?,
                 false => BTreeMap::new(),
             };
             let mut topics = Vec::new();
-            // As in Kafka, a topic that is requested twice is returned once.
-            let mut seen = BTreeSet::new();
-            for requested in
-                requested.iter().filter(|requested| seen.insert((requested.topic_id, requested.name.as_deref())))
-            {
+            for requested in distinct {
                 let topic = authorized_topic(broker, context, &image, requested, &creation_errors);
                 yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
                 topics.push(topic);
@@ -114,16 +128,20 @@ pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
     });
     let cluster_authorized_operations =
         cluster_operations(broker, context, request.include_cluster_authorized_operations);
-    let response = context.respond(&MetadataResponse {
+    context.respond(&MetadataResponse {
         brokers: brokers.collect(),
         cluster_id: Some(Str::Borrowed(&image.cluster_id)),
         controller_id: controller_id_for_brokers(broker, context, &image),
         topics,
         cluster_authorized_operations,
         ..Default::default()
-    });
-    drop(permit);
-    response
+    })
+}
+
+/// Returns the memory for describing `topic` in a response, in bytes.
+fn described_bytes(topic: &Topic) -> usize {
+    let replicas = topic.partitions.first().map_or(0, |state| state.replicas.len());
+    ELEMENT_BYTES + 2 * topic.name.len() + topic.partitions.len() * (PARTITION_BYTES + replicas * REPLICA_BYTES)
 }
 
 /// Returns the `cluster_authorized_operations` field. It is empty if the client has no Describe permission on the
@@ -208,7 +226,7 @@ async fn auto_create_topics(
     context: &RequestContext,
     image: &MetadataImage,
     requested: &[MetadataRequestTopic<'_>],
-) -> BTreeMap<String, ErrorCode> {
+) -> Result<BTreeMap<String, ErrorCode>, ConnectionError> {
     let (mut names, mut denied) = creatable_topics(broker, context, image, requested);
     if !names.is_empty() {
         changes::sync_acls(broker, context).await;
@@ -219,15 +237,16 @@ async fn auto_create_topics(
     // Internal topics need their own configs. With the defaults, they would lose coordinator state.
     for kind in CoordinatorKind::ALL.into_iter().filter(|kind| names.remove(kind.topic())) {
         let Ok(_created) = changes::ensure_internal_topic(broker, context, kind, || Ok(())).await else {
-            return denied;
+            return Ok(denied);
         };
     }
     // Charge the client's controller mutation quota. Topics over the quota are not created.
     let quota = MutationQuota { context, strict: true };
     let partitions = usize::try_from(image.broker_values(broker.settings()).number("num.partitions")).unwrap_or(1);
+    charge(broker, context, creation_bytes(names.len().saturating_mul(partitions)))?;
     names.retain(|_| quota.try_charge(partitions));
     if names.is_empty() {
-        return denied;
+        return Ok(denied);
     }
     // As in Kafka, this broker's own settings take precedence over those of the controller, which may have another
     // file.
@@ -243,12 +262,12 @@ async fn auto_create_topics(
     let request =
         ControllerRequest::CreateTopics { topics: names.into_iter().map(topic).collect(), validate_only: false };
     let Some(ControllerReply::CreateTopics(created)) = changes::submit(broker, context, request).await else {
-        return denied;
+        return Ok(denied);
     };
     let rejected = created.into_iter().filter_map(|created| Some((created.name, created.result.err()?.error)));
     let rejected: Vec<_> = rejected.collect();
     quota.settle(rejected.iter().map(|_| partitions));
-    rejected.into_iter().filter(|(_, error)| *error != ErrorCode::TopicAlreadyExists).chain(denied).collect()
+    Ok(rejected.into_iter().filter(|(_, error)| *error != ErrorCode::TopicAlreadyExists).chain(denied).collect())
 }
 
 /// Returns the missing topics that the client may create, and those that it may only describe.
@@ -443,6 +462,7 @@ pub async fn describe_topic_partitions(broker: &Broker, context: &RequestContext
     page.remaining = usize::try_from(request.response_partition_limit)
         .unwrap_or(0)
         .clamp(1, broker.limits.described_partitions.max(1));
+    charge(broker, context, page.remaining.min(image.partition_count) * 2 * ELEMENT_BYTES)?;
     while page.next.is_none()
         && let Some(name) = names.next()
     {

@@ -71,9 +71,10 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let by_time =
         request.topics.iter().flat_map(|topic| &topic.partitions).any(|requested| is_time(requested.timestamp));
     let _permit = if by_time && !is_tiered { Some(response_permit(broker).await) } else { None };
-    let message = |parts| match request.timeout_ms {
-        ..=0 => Request::ListOffsets(parts),
-        ms => Request::ListOffsetsWithin(parts, Duration::from_millis(ms as u64)),
+    let timeout = if request.timeout_ms > 0 { Duration::from_millis(request.timeout_ms as u64) } else { Duration::MAX };
+    let message = |parts| match context.limit_wait(timeout) {
+        Duration::MAX => Request::ListOffsets(parts),
+        timeout => Request::ListOffsetsWithin(parts, timeout),
     };
     fan_out.send(message, results!(ListOffsets)).await?.for_each(|(position, result)| listed[position] = result);
     let mut listed = listed.into_iter();

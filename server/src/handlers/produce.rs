@@ -396,7 +396,7 @@ impl InFlightProduce {
         let (mut buffer, yield_budget) = (Vec::new(), YieldBudget::new(self.broker.io()));
         let stays_open = self.respond_into(&mut buffer, &yield_budget).await;
         // Do not hold decoding memory while waiting for response memory.
-        self.context.decode_memory.take();
+        self.context.release_working_memory();
         Response { close: !stays_open, throttle: self.throttle_time(), ..Response::from_frames(buffer.into()) }
     }
 

@@ -23,6 +23,7 @@ use crate::broker::Broker;
 use crate::config::host_and_port;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::Operation;
+use crate::working_memory::charge;
 
 /// The topic name by which DescribeQuorum refers to the metadata log.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -50,6 +51,8 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         let (error_code, error_message) = error_fields(&rejected);
         return context.respond(&DescribeQuorumResponse { error_code, error_message, ..Default::default() });
     };
+    let partitions: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    charge(broker, context, partitions * state.nodes.len() * 3 * size_of::<ReplicaState>())?;
     let topics = request.topics.iter().map(|topic| ResponseTopicData {
         topic_name: topic.topic_name.clone(),
         partitions: topic

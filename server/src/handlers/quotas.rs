@@ -1,11 +1,11 @@
 //! Handlers for DescribeClientQuotas and AlterClientQuotas.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use engine::controller::quotas::QuotaAlteration;
 use engine::controller::{ControllerReply, ControllerRequest};
-use engine::metadata::quotas::{self, Entity};
+use engine::io::YieldBudget;
+use engine::metadata::quotas;
 use engine::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, RequestEntryData, ResponseEntityData, ResponseEntryData,
 };
@@ -16,10 +16,12 @@ use engine::protocol::{ApiError, Str};
 
 use super::error_fields;
 use crate::broker::Broker;
+use crate::limits::ELEMENT_BYTES;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 fn authorize_cluster(broker: &Broker, context: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     authorize(broker, context, operation, Resource::Cluster)
@@ -30,7 +32,7 @@ fn authorize_cluster(broker: &Broker, context: &RequestContext, operation: Opera
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeClientQuotasRequest<'_> = context.decode()?;
     let components: Vec<_> = request
         .components
@@ -41,23 +43,23 @@ pub fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, C
         authorize_cluster(broker, context, Operation::DescribeConfigs).and_then(|()| quotas::filter(&components));
     let (error_code, error_message) = error_fields(&filter);
     let image = broker.image();
-    let entries = filter.as_ref().ok().map(|filter| {
-        let matching = image.quotas.iter().filter(|(entity, _)| quotas::matches(filter, request.strict, entity));
-        let entry = |(entity, values): (&Entity, &BTreeMap<String, f64>)| EntryData {
-            entity: entity.iter().map(|(kind, name)| entity_data(kind.name(), name.as_deref())).collect(),
-            values: values.iter().map(|(key, value)| ValueData { key: owned(key), value: *value }).collect(),
-        };
-        matching.map(entry).collect()
-    });
+    let yield_budget = YieldBudget::new(broker.io());
+    let mut entries = Vec::new();
+    for (entity, values) in &image.quotas {
+        yield_budget.spend(1).await;
+        if filter.as_ref().is_ok_and(|filter| quotas::matches(filter, request.strict, entity)) {
+            let name_bytes: usize = entity.values().flatten().map(String::len).sum();
+            charge(broker, context, ELEMENT_BYTES * values.len() + 2 * name_bytes)?;
+            let names = entity.iter().map(|(kind, name)| EntityData {
+                entity_type: kind.name().into(),
+                entity_name: name.as_deref().map(Str::Borrowed),
+            });
+            let values = values.iter().map(|(key, value)| ValueData { key: key.into(), value: *value });
+            entries.push(EntryData { entity: names.collect(), values: values.collect() });
+        }
+    }
+    let entries = filter.is_ok().then_some(entries);
     context.respond(&DescribeClientQuotasResponse { error_code, error_message, entries, ..Default::default() })
-}
-
-fn owned(text: &str) -> Str<'static> {
-    Str::Owned(text.to_owned())
-}
-
-fn entity_data(kind: &'static str, name: Option<&str>) -> EntityData<'static> {
-    EntityData { entity_type: Str::Borrowed(kind), entity_name: name.map(owned) }
 }
 
 /// Handles AlterClientQuotas: sets or removes quotas.

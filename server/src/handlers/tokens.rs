@@ -20,14 +20,15 @@ use engine::protocol::messages::renew_delegation_token::{RenewDelegationTokenReq
 use engine::protocol::{ErrorCode, Str};
 
 use super::cluster::submit_change;
-use super::response_permit;
 use crate::broker::Broker;
+use crate::limits::ELEMENT_BYTES;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
+use crate::working_memory::charge;
 
 /// Maximum number of principals that a delegation token may list as renewers.
 const MAX_RENEWERS: usize = 100;
@@ -214,7 +215,6 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
                 .respond(&DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() });
         }
     };
-    let _permit = response_permit(broker).await;
     let owners = request
         .owners
         .as_ref()
@@ -232,6 +232,7 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
                 || allows(broker, context, Operation::DescribeTokens, Resource::User(&token.owner))
         };
         if is_requested && token.expiry_ms > now_ms && may_see() && key.has_issued(id, token) {
+            charge(broker, context, token.principals().map(|name| ELEMENT_BYTES / 2 + 2 * name.len()).sum())?;
             visible.push(describe_token(id, token, key));
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::controller::topics::check_name;
+use engine::controller::topics::{MAX_PARTITIONS_PER_REQUEST, check_name};
 use engine::controller::{
     ConfigEntry, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions, NewTopic, TopicName,
     topic_defaults,
@@ -22,16 +22,22 @@ use engine::protocol::messages::create_topics::{
 use engine::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse};
 use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
 
-use super::{check_timeout, response_permit};
+use super::check_timeout;
 use crate::broker::Broker;
+use crate::limits::{CHANGE_ELEMENT_BYTES, ELEMENT_BYTES};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, is_subject_to_acls};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::charge;
 
-/// Number of topics above which a CreateTopics response counts as large, since it lists every config of every topic. A
-/// core builds only a few large responses at a time, so such a request must first wait for a permit.
-const MAX_TOPICS_WITHOUT_PERMIT: usize = 10;
+/// The memory for the records that create one partition, and for their copies, in bytes.
+const NEW_PARTITION_BYTES: usize = 1 << 10;
+
+/// Returns the working memory for a request that creates `partitions` partitions, in bytes.
+pub(super) fn creation_bytes(partitions: usize) -> usize {
+    partitions.min(MAX_PARTITIONS_PER_REQUEST) * NEW_PARTITION_BYTES
+}
 
 /// Handles CreateTopics: submits the authorized topics to the controller.
 ///
@@ -44,6 +50,8 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     let (mut rejected, mut topics, mut charged) = (Vec::new(), Vec::new(), BTreeMap::new());
     let yield_budget = YieldBudget::new(broker.io());
     let default = broker.image().broker_values(broker.settings()).number("num.partitions");
+    let defaults = topic_defaults(&broker.image(), broker.settings());
+    charge(broker, context, create_topics_bytes(&request, default, &defaults))?;
     for topic in request.topics.iter().map(new_topic) {
         yield_budget.spend(1).await;
         let wanted = usize::try_from(topic.requested_partitions(default)).unwrap_or(0);
@@ -61,8 +69,6 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
             Err(reason) => rejected.push(CreatedTopic { name: topic.name, result: Err(reason) }),
         }
     }
-    // The response lists every config of every topic, so it can be large.
-    let _permit = if topics.len() > MAX_TOPICS_WITHOUT_PERMIT { Some(response_permit(broker).await) } else { None };
     let controller_request = ControllerRequest::CreateTopics { topics, validate_only: request.validate_only };
     let Some(ControllerReply::CreateTopics(mut created)) = changes::submit(broker, context, controller_request).await
     else {
@@ -72,7 +78,6 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     quota.settle(failed.filter_map(|topic| charged.remove(&topic.name)));
     created.extend(rejected);
     let may_see_configs = |name: &str| allows(broker, context, Operation::DescribeConfigs, Resource::Topic(name));
-    let defaults = topic_defaults(&broker.image(), broker.settings());
     let topics = created.iter().map(|created| match &created.result {
         Ok(state) if !may_see_configs(&created.name) => CreatableTopicResult {
             name: Str::Borrowed(&created.name),
@@ -100,6 +105,22 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
         },
     });
     context.respond(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
+}
+
+/// Returns the working memory for the new partitions of `request`, and for listing all configs of each new topic.
+fn create_topics_bytes(request: &CreateTopicsRequest<'_>, default_partitions: i64, defaults: &[ConfigEntry]) -> usize {
+    let partitions = request.topics.iter().map(|topic| match topic.assignments.len() {
+        0 => usize::try_from(topic.num_partitions).unwrap_or(default_partitions.max(1) as usize),
+        assigned => assigned,
+    });
+    let entry_bytes = |entry: &ConfigEntry| {
+        size_of::<CreatableTopicConfigs<'_>>() + 2 * (entry.name.len() + entry.value.as_ref().map_or(0, String::len))
+    };
+    let list_bytes: usize = defaults.iter().map(entry_bytes).sum();
+    let created = request.topics.len().min(MAX_PARTITIONS_PER_REQUEST);
+    // Each topic is an array element, and uses at most `ELEMENT_BYTES` of the estimate for that.
+    let unused = request.topics.len() * (CHANGE_ELEMENT_BYTES - ELEMENT_BYTES);
+    (creation_bytes(partitions.sum()) + created * list_bytes).saturating_sub(unused)
 }
 
 /// Returns true if the topic name is valid and unused. Only such topics are charged to the controller mutation quota,
@@ -275,10 +296,11 @@ pub async fn create_partitions(broker: &Rc<Broker>, context: &RequestContext) ->
     let quota = MutationQuota { context, strict: context.version >= 3 };
     let (mut rejected, mut topics, mut charged) = (Vec::new(), Vec::new(), BTreeMap::new());
     let yield_budget = YieldBudget::new(broker.io());
-    for topic in &request.topics {
+    let added = yield_budget.map(&request.topics, |topic| added_partitions(broker, topic)).await;
+    charge(broker, context, creation_bytes(added.iter().sum()))?;
+    for (topic, partitions) in request.topics.iter().zip(added) {
         yield_budget.spend(1).await;
         let allowed = authorize(broker, context, Operation::Alter, Resource::Topic(&topic.name));
-        let partitions = added_partitions(broker, topic);
         let allowed = allowed.map_err(|error| ApiError::new(error, denial_message(error)));
         match allowed.and_then(|()| quota.admit(request.timeout_ms, partitions)) {
             Ok(()) => {

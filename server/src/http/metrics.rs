@@ -632,6 +632,7 @@ fn class_name(class: Class) -> &'static str {
         Class::Remote => "remote",
         Class::Lag => "lag",
         Class::Http => "http",
+        Class::DecodedRequests => "decoded_requests",
         Class::RequestProcessing => "request_processing",
     }
 }

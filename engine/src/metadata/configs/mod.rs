@@ -15,7 +15,7 @@ use crate::protocol::decoder::MAX_STRING_BYTES;
 
 /// Maximum length of a config value set by a request, including the result of an APPEND. This is the longest string
 /// that fits in a response.
-pub(crate) const MAX_VALUE_BYTES: usize = MAX_STRING_BYTES;
+pub const MAX_VALUE_BYTES: usize = MAX_STRING_BYTES;
 
 /// The topic and group configs that Kafka defines as internal. DescribeConfigs lists them only when they are set.
 pub(crate) const LISTED_ONLY_IF_SET: [&str; 7] = [

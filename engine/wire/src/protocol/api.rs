@@ -5,7 +5,8 @@
 
 use std::ops::RangeInclusive;
 
-use super::decoder::DecodeError;
+use super::decoder::{DecodeError, Decoder};
+use super::message::{Message, messages};
 
 include!(concat!(env!("OUT_DIR"), "/api_key.rs"));
 
@@ -59,6 +60,14 @@ impl ApiKey {
         }
     }
 
+    /// Returns the total number of array elements in the request `body`, without allocating memory.
+    ///
+    /// # Errors
+    /// If the request is malformed, or has more than `max` elements.
+    pub fn count_elements(self, version: i16, body: &[u8], max: usize) -> Result<usize, DecodeError> {
+        Decoder::count_elements(body, max, |decoder| self.decode_request(decoder, version))
+    }
+
     /// Whether the version has compact lengths and tagged fields (KIP-482).
     pub(crate) fn is_flexible(self, version: i16) -> bool {
         version >= self.info().flexible
@@ -102,6 +111,14 @@ mod tests {
         assert_eq!(ApiKey::Fetch.name(), "Fetch");
         assert_eq!(ApiKey::Produce.versions(), 3..=13);
         assert_eq!(ApiKey::Produce.advertised_versions(), 0..=13);
+    }
+
+    #[test]
+    fn elements_of_nested_arrays_are_counted() {
+        let topic = [&[0, 1, b't', 0, 0, 0, 2][..], &[0; 8]].concat();
+        let body = [&[0, 1, b'g', 0, 0, 0, 2][..], &topic, &topic].concat();
+        assert_eq!(ApiKey::OffsetDelete.count_elements(0, &body, 6), Ok(6));
+        assert_eq!(ApiKey::OffsetDelete.count_elements(0, &body, 5), Err(DecodeError::TooManyElements));
     }
 
     #[test]

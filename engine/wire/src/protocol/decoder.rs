@@ -80,6 +80,8 @@ pub enum DecodeError {
 pub struct Decoder<'a> {
     rest: &'a [u8],
     elements_left: usize,
+    /// If set, arrays decode as empty, so that the decoder allocates nothing.
+    drops_elements: bool,
 }
 
 type Decoded<T> = Result<T, DecodeError>;
@@ -87,12 +89,22 @@ type Decoded<T> = Result<T, DecodeError>;
 impl<'a> Decoder<'a> {
     /// A decoder at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Decoder { rest: bytes, elements_left: MAX_ELEMENTS }
+        Decoder::with_max_elements(bytes, MAX_ELEMENTS)
     }
 
     /// Creates a decoder that fails with `TooManyElements` if the message has more than `max` array elements in total.
     pub fn with_max_elements(bytes: &'a [u8], max: usize) -> Self {
-        Decoder { rest: bytes, elements_left: max }
+        Decoder { rest: bytes, elements_left: max, drops_elements: false }
+    }
+
+    /// Returns the total number of array elements, at most `max`, that `decode` reads from `bytes`. Allocates nothing.
+    pub(super) fn count_elements(
+        bytes: &'a [u8],
+        max: usize,
+        decode: impl FnOnce(&mut Self) -> Decoded<()>,
+    ) -> Decoded<usize> {
+        let mut decoder = Decoder { rest: bytes, elements_left: max, drops_elements: true };
+        decode(&mut decoder).map(|()| max - decoder.elements_left)
     }
 
     /// The bytes not yet read.
@@ -244,9 +256,12 @@ impl<'a> Decoder<'a> {
         let Some(length) = self.array_length(flexible, min_element_size)? else {
             return Ok(None);
         };
-        let mut elements = Vec::with_capacity(length);
+        let mut elements = Vec::with_capacity(if self.drops_elements { 0 } else { length });
         for _ in 0..length {
-            elements.push(read(self)?);
+            let element = read(self)?;
+            if !self.drops_elements {
+                elements.push(element);
+            }
         }
         Ok(Some(elements))
     }
@@ -270,9 +285,12 @@ impl<'a> Decoder<'a> {
         mut read: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<InlineVec<T>> {
         let length = self.array_length(flexible, min_element_size)?.ok_or(DecodeError::UnexpectedNull)?;
-        let mut elements = InlineVec::with_capacity(length);
+        let mut elements = InlineVec::with_capacity(if self.drops_elements { 0 } else { length });
         for _ in 0..length {
-            elements.push(read(self)?);
+            let element = read(self)?;
+            if !self.drops_elements {
+                elements.push(element);
+            }
         }
         Ok(elements)
     }

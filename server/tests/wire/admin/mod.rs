@@ -7,6 +7,7 @@ mod config_values;
 mod configs;
 mod patterns;
 mod producers;
+mod products;
 mod quotas;
 mod records;
 mod timeouts;

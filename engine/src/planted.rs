@@ -912,6 +912,11 @@ pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
+/// Enables the bug of [`Bug::MEMORY_BUGS`] with this name on the current thread, or disables all bugs if there is none.
+pub fn plant_by_name(name: &str) {
+    plant(Bug::MEMORY_BUGS.into_iter().find(|bug| format!("{bug:?}") == name));
+}
+
 /// Returns true if `bug` is enabled on the current thread.
 pub fn is(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)

@@ -172,6 +172,27 @@ pub fn charge(broker: &Broker, context: &RequestContext, bytes: usize) -> Result
     Err(ConnectionError::NeedsMemory(used))
 }
 
+/// Returns the bytes that the handler can charge without any further memory.
+pub fn reserved_bytes_left(context: &RequestContext) -> usize {
+    let memory = context.working_memory.borrow();
+    memory.reserved().saturating_sub(memory.used)
+}
+
+/// Returns the bytes that the handler can still charge, if it waits for them.
+pub fn bytes_left(broker: &Broker, context: &RequestContext) -> usize {
+    max_bytes(broker, context).saturating_sub(context.working_memory.borrow().used)
+}
+
+/// Like [`charge`], but only makes `bytes` available for later charges.
+///
+/// # Errors
+/// Like [`charge`].
+pub fn ensure(broker: &Broker, context: &RequestContext, bytes: usize) -> Result<(), ConnectionError> {
+    charge(broker, context, bytes)?;
+    context.working_memory.borrow_mut().used -= bytes;
+    Ok(())
+}
+
 /// Raises the request's working memory to at least the size of `response`; see [`charge`].
 ///
 /// # Errors

@@ -489,7 +489,10 @@ impl Connection {
     async fn write(&self, chunks: Vec<Bytes>) -> std::io::Result<()> {
         let budget = self.broker.core.memory_budget();
         let is_oversized = |chunk: &Bytes| chunk.len() > budget.oversized_bytes() && budget.allowance().covers(chunk);
-        self.oversized_response_since.set(chunks.iter().any(is_oversized).then(|| self.broker.io().now()));
+        // A response without records has its permit on the last chunk, whatever the size of that is.
+        let has_permit =
+            chunks.iter().any(is_oversized) || chunks.last().is_some_and(|it| budget.allowance().covers(it));
+        self.oversized_response_since.set(has_permit.then(|| self.broker.io().now()));
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
         loop {

@@ -27,7 +27,6 @@ use engine::protocol::messages::offset_fetch::{
 use engine::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{authorize_and_send, rejection_code};
-use super::response_budget::ResponseBudget;
 use super::route;
 use crate::broker::Broker;
 use crate::limits::SMALL_RESPONSE;
@@ -35,6 +34,7 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::{bytes_left, charge, ensure, reserved_bytes_left};
 
 /// First OffsetFetch version that carries a list of groups.
 const BATCHED_FETCH_VERSION: i16 = 8;
@@ -124,9 +124,8 @@ pub async fn commit(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
 /// If the request is malformed or the node is shutting down.
 pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request = context.decode::<OffsetFetchRequest<'_>>()?.into_static();
-    let mut budget = ResponseBudget::new(broker);
     if context.version >= BATCHED_FETCH_VERSION {
-        let groups = fetch_groups(broker, context, request.groups, request.require_stable, &mut budget).await?;
+        let groups = fetch_groups(broker, context, request.groups, request.require_stable).await?;
         return context.respond(&OffsetFetchResponse { groups, ..Default::default() });
     }
     let convert = |topic: OffsetFetchRequestTopic<'static>| OffsetFetchRequestTopics {
@@ -136,7 +135,7 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     };
     let topics: Option<Vec<_>> = request.topics.map(|topics| topics.into_iter().map(convert).collect());
     let group = OffsetFetchRequestGroup { group_id: request.group_id, topics: topics.clone(), ..Default::default() };
-    let mut fetched = fetch_group(broker, context, group, request.require_stable, &mut budget).await?;
+    let mut fetched = fetch_group(broker, context, group, request.require_stable).await?;
     if context.version < TOP_LEVEL_ERROR_VERSION && fetched.error_code != 0 {
         let error_code = fetched.error_code;
         fetched.topics = topics.into_iter().flatten().map(|topic| failed_topic(topic, error_code)).collect();
@@ -166,7 +165,6 @@ async fn fetch_groups(
     context: &RequestContext,
     requested: Vec<OffsetFetchRequestGroup<'static>>,
     stable: bool,
-    budget: &mut ResponseBudget<'_>,
 ) -> Result<Vec<OffsetFetchResponseGroup<'static>>, ConnectionError> {
     let yield_budget = YieldBudget::new(broker.io());
     let mut known: BTreeMap<_, usize> = BTreeMap::new();
@@ -182,7 +180,7 @@ async fn fetch_groups(
         if group.topics.is_none() {
             known.insert(key, fetched.len());
         }
-        fetched.push(fetch_group(broker, context, group, stable, budget).await?);
+        fetched.push(fetch_group(broker, context, group, stable).await?);
     }
     Ok(fetched)
 }
@@ -190,13 +188,12 @@ async fn fetch_groups(
 /// Fetches the committed offsets of one group. Unauthorized topics and unknown topic ids get an error if the request
 /// lists them, and are omitted if it asks for all topics.
 ///
-/// A group whose offsets exceed `budget` gets INVALID_REQUEST.
+/// A group whose offsets exceed the working memory gets INVALID_REQUEST.
 async fn fetch_group(
     broker: &Broker,
     context: &RequestContext,
     mut group: OffsetFetchRequestGroup<'static>,
     stable: bool,
-    budget: &mut ResponseBudget<'_>,
 ) -> Result<OffsetFetchResponseGroup<'static>, ConnectionError> {
     let group_id = group.group_id.clone();
     let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
@@ -213,11 +210,11 @@ async fn fetch_group(
                 Ok(name) => usize::from(by_id) * name.len(),
                 Err(_) => topic.partition_indexes.len() * size_of::<OffsetFetchResponsePartitions<'_>>(),
             };
-            if bytes > budget.bytes_left() {
+            if bytes > bytes_left(broker, context) {
                 let error_code = ErrorCode::InvalidRequest.code();
                 return Ok(OffsetFetchResponseGroup { group_id, error_code, ..Default::default() });
             }
-            budget.spend(bytes).await;
+            charge(broker, context, bytes)?;
             match name.map(str::to_owned) {
                 Ok(name) => {
                     topic.name = name.into();
@@ -228,23 +225,24 @@ async fn fetch_group(
         }
     }
     // The size of the result is unknown. If it exceeds the memory that is reserved, reserve more and ask again.
+    ensure(broker, context, SMALL_RESPONSE.min(bytes_left(broker, context)))?;
     let (reply, max_bytes) = loop {
-        let max_bytes = budget.reserved_bytes_left();
+        let max_bytes = reserved_bytes_left(context).min(bytes_left(broker, context));
         let requested = GroupRequest::Fetch { request: group.clone(), stable, max_bytes };
         let reply = authorize_and_send(broker, context, Operation::Describe, &group_id, requested).await?;
         if reply != Reply::Rejected(ErrorCode::InvalidRequest) {
             break (reply, max_bytes);
         }
-        if max_bytes == budget.bytes_left() {
+        if max_bytes == bytes_left(broker, context) {
             // Otherwise each further group could make its coordinator build that much in vain.
-            budget.spend(max_bytes).await;
+            charge(broker, context, max_bytes)?;
             break (reply, max_bytes);
         }
-        budget.reserve((RESERVATION_GROWTH_FACTOR * max_bytes + SMALL_RESPONSE).min(budget.bytes_left())).await;
+        ensure(broker, context, (RESERVATION_GROWTH_FACTOR * max_bytes).min(bytes_left(broker, context)))?;
     };
     Ok(match reply {
         Reply::Group(GroupReply::Fetch(mut fetched, left)) => {
-            budget.spend(max_bytes - left).await;
+            charge(broker, context, max_bytes - left)?;
             let mut topics = fetched.topics.into_vec();
             topics.retain(|topic| may_see(&topic.name) && !(by_id && topic.topic_id.is_zero()));
             if fetched.error_code == 0 {

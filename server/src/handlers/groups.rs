@@ -22,13 +22,12 @@ use engine::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsRespo
 use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use engine::protocol::{ErrorCode, IntoStatic};
 
-use super::response_budget::ResponseBudget;
-use super::response_permit;
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::{bytes_left, charge};
 
 /// First JoinGroup version whose response may have a null protocol name.
 const NULLABLE_PROTOCOL_VERSION: i16 = 7;
@@ -221,7 +220,7 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
 /// Asks the group coordinators to describe the groups in `ids`, using `for_each_group`. Returns one description per id.
 ///
 /// `finish` post-processes each description. A group that is listed several times is described and post-processed only
-/// once. The groups that exceed the [`ResponseBudget`] get COORDINATOR_LOAD_IN_PROGRESS, so that clients ask for them
+/// once. The groups that exceed the working memory get COORDINATOR_LOAD_IN_PROGRESS, so that clients ask for them
 /// again.
 pub(super) async fn describe_each_group<'k, T: Clone>(
     broker: &Broker,
@@ -243,14 +242,14 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
     };
     let named = yield_budget.map(ids, position_of).await;
     let sizes = measure_groups(broker, context, &distinct).await?;
-    let mut budget = ResponseBudget::new(broker);
+    let max_bytes = bytes_left(broker, context);
     let mut bytes = 0;
     // The positions follow the order of first mention, so the groups that fit are the first `fitting` of `distinct`.
     let mut fitting = 0;
     let admit = |position: &usize| {
         let is_first = *position == fitting;
         let size = if is_first { sizes[*position] } else { sizes[*position].min(MAX_REPEATED_GROUP_BYTES) };
-        let fits = *position <= fitting && (bytes == 0 || bytes + size <= budget.bytes_left());
+        let fits = *position <= fitting && (bytes == 0 || bytes + size <= max_bytes);
         if fits {
             bytes += size;
             fitting += usize::from(is_first);
@@ -258,7 +257,7 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
         fits
     };
     let fits = yield_budget.map(&named, admit).await;
-    budget.spend(bytes).await;
+    charge(broker, context, bytes)?;
     let distinct_ids = distinct[..fitting].iter().copied();
     let described =
         for_each_group(broker, (context, Operation::Describe), distinct_ids, request, results, &failed).await?;
@@ -356,7 +355,6 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let names = |filter: &[engine::protocol::Str<'_>]| {
         Arc::new(filter.iter().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<String>>())
     };
-    let mut permit = response_permit(broker).await;
     let (states, types) = (names(&request.states_filter), names(&request.types_filter));
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Group);
     let send_to_coordinator = |id| {
@@ -366,7 +364,6 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let sees_all = allows(broker, context, Operation::Describe, Resource::Cluster);
     let yield_budget = YieldBudget::new(broker.io());
     let mut response = ListGroupsResponse::default();
-    let mut bytes = 0;
     // Ask one coordinator at a time, so that each reply is charged before the next one exists.
     for pending in partitions.into_iter().map(send_to_coordinator) {
         let groups = match pending.wait().await? {
@@ -379,11 +376,10 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         for group in groups {
             yield_budget.spend(1).await;
             if sees_all || allows(broker, context, Operation::Describe, Resource::Group(&group.group_id)) {
-                bytes += 2 * (size_of_val(&group) + group.group_id.len() + group.protocol_type.len());
+                charge(broker, context, 3 * (size_of_val(&group) + group.group_id.len() + group.protocol_type.len()))?;
                 response.groups.push(group);
             }
         }
-        permit.grow_or_overdraw(bytes.saturating_sub(permit.bytes())).await;
     }
     context.respond(&response)
 }

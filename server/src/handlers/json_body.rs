@@ -1,13 +1,12 @@
 //! Decodes the JSON bodies of Corelog's own APIs. Each function needs a limit.
 
-use engine::memory::{Class as Memory, Reservation};
 use engine::protocol::{ApiError, ErrorCode};
 use serde::de::DeserializeOwned;
 
 use crate::broker::Broker;
 
-/// The largest body that a core parses itself, which takes a few milliseconds. The reservation for a large request
-/// covers its parsed form.
+/// The largest body that a core parses itself, which takes a few milliseconds. The request's working memory covers
+/// its parsed form.
 const MAX_SMALL_BODY_BYTES: usize = 512 << 10;
 /// The most memory for a large body. It fits the step of a restore that creates 10,000 partitions.
 const MAX_PARSED_BYTES: usize = 12 << 20;
@@ -27,31 +26,26 @@ pub(super) fn decode<T: DeserializeOwned, const MAX_BYTES: usize>(body: &[u8]) -
     parse(body)
 }
 
-/// Decodes a body on a separate thread. The caller must have checked that the client has Alter on the cluster, and must
-/// keep the reservation for as long as the value.
+/// Decodes a body on a separate thread. The caller must have checked that the client has Alter on the cluster.
 ///
 /// # Errors
 /// INVALID_REQUEST if the body is malformed, or would need more than [`MAX_PARSED_BYTES`].
 pub(super) async fn decode_large<T: DeserializeOwned + Send + 'static>(
     broker: &Broker,
     body: &[u8],
-) -> Result<(T, Reservation), ApiError> {
-    let bytes = parsed_bytes(body).ok_or_else(|| {
+) -> Result<T, ApiError> {
+    parsed_bytes(body).ok_or_else(|| {
         let reason = format!("The request would need more than {} MiB of memory.", MAX_PARSED_BYTES >> 20);
         ApiError::new(ErrorCode::InvalidRequest, reason)
     })?;
-    // A request that needs this much holds the whole pool for large requests, so no other one adds to it.
-    let budget = broker.core.memory_budget();
-    let mut reservation = budget.empty_reservation(Memory::Responses);
-    reservation.force_resize(bytes.saturating_sub(budget.limit(Memory::Responses) / 2));
     let body = body.to_vec();
     let parsed = broker.io().spawn_blocking(move || parse(&body)).await;
     let no_thread = |error| ApiError::new(ErrorCode::UnknownServerError, format!("Cannot start a thread: {error}."));
-    Ok((parsed.map_err(no_thread)??, reservation))
+    parsed.map_err(no_thread)?
 }
 
 /// Returns the memory for a copy of `body` and for its parsed form, or `None` if it exceeds [`MAX_PARSED_BYTES`].
-fn parsed_bytes(body: &[u8]) -> Option<usize> {
+pub(super) fn parsed_bytes(body: &[u8]) -> Option<usize> {
     let text_bytes = Some(2 * body.len()).filter(|bytes| *bytes <= MAX_PARSED_BYTES)?;
     // This counts the end of every string that is a value, and few others.
     let strings = body.windows(2).filter(|pair| pair[0] == b'"' && b",]} \t\r\n".contains(&pair[1])).count();

@@ -28,7 +28,6 @@ pub mod quorum;
 pub mod quotas;
 pub mod records;
 pub mod remote;
-mod response_budget;
 pub mod route;
 pub mod share_fetch;
 pub mod share_groups;

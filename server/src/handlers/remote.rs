@@ -14,6 +14,7 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// The largest body of a client without Alter on the cluster. Its requests name at most one topic.
 const MAX_SMALL_BODY_BYTES: usize = 4 << 10;
@@ -25,6 +26,7 @@ const MAX_SMALL_BODY_BYTES: usize = 4 << 10;
 /// If the request is malformed.
 pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: CorelogRemoteStorageRequest<'_> = context.decode()?;
+    charge(broker, context, json_body::parsed_bytes(&request.body).unwrap_or(0))?;
     let result = perform(broker, context, &request.body).await;
     let (error_code, error_message) = error_fields(&result);
     let body = result.as_deref().unwrap_or_default().into();
@@ -34,11 +36,11 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 async fn perform(broker: &Broker, context: &RequestContext, body: &[u8]) -> Result<Vec<u8>, ApiError> {
     // Alter implies Describe, so a client without any permission cannot make the broker parse its JSON.
     authorize_cluster(broker, context, Operation::Describe)?;
-    let (request, _memory): (RemoteRequest, _) = if body.len() <= MAX_SMALL_BODY_BYTES {
-        (json_body::decode::<_, MAX_SMALL_BODY_BYTES>(body)?, None)
+    let request: RemoteRequest = if body.len() <= MAX_SMALL_BODY_BYTES {
+        json_body::decode::<_, MAX_SMALL_BODY_BYTES>(body)?
     } else {
         authorize_cluster(broker, context, Operation::Alter)?;
-        json_body::decode_large(broker, body).await.map(|(request, memory)| (request, Some(memory)))?
+        json_body::decode_large(broker, body).await?
     };
     if !request.is_description() {
         authorize_cluster(broker, context, Operation::Alter)?;

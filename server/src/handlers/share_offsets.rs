@@ -31,12 +31,12 @@ use engine::protocol::messages::describe_share_group_offsets::{
 };
 use engine::protocol::{ErrorCode, IntoStatic, Str, Uuid};
 
-use super::response_budget::ResponseBudget;
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
+use crate::working_memory::{bytes_left, charge};
 
 /// The first version of DescribeShareGroupOffsets that reports the lag (KIP-1226).
 const LAG_VERSION: i16 = 1;
@@ -67,7 +67,6 @@ fn default_message(error: ErrorCode) -> &'static str {
 /// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeShareGroupOffsetsRequest<'_> = context.decode()?;
-    let mut budget = ResponseBudget::new(broker);
     let yield_budget = YieldBudget::new(broker.io());
     // Repeated requests for all offsets of the same group share one lookup.
     let mut known: BTreeMap<&str, usize> = BTreeMap::new();
@@ -82,7 +81,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         if requested.topics.is_none() {
             known.insert(&*requested.group_id, groups.len());
         }
-        groups.push(describe_group(broker, context, requested, &mut budget).await?);
+        groups.push(describe_group(broker, context, requested).await?);
     }
     context.respond(&DescribeShareGroupOffsetsResponse { groups, ..Default::default() })
 }
@@ -91,7 +90,6 @@ async fn describe_group(
     broker: &Broker,
     context: &RequestContext,
     requested: &DescribeShareGroupOffsetsRequestGroup<'_>,
-    budget: &mut ResponseBudget<'_>,
 ) -> Result<DescribeShareGroupOffsetsResponseGroup<'static>, ConnectionError> {
     let group = &*requested.group_id;
     let reject = |error: ErrorCode, error_message: Option<Str<'static>>| DescribeShareGroupOffsetsResponseGroup {
@@ -142,13 +140,13 @@ async fn describe_group(
         }
     }
     let bytes = wanted.iter().map(|(_, name, partitions)| 2 * name.len() + partitions.len() * PARTITION_BYTES).sum();
-    if bytes > budget.bytes_left() {
+    if bytes > bytes_left(broker, context) {
         return Ok(reject(
             ErrorCode::InvalidRequest,
             Some("The response is too large; request fewer partitions.".into()),
         ));
     }
-    budget.spend(bytes).await;
+    charge(broker, context, bytes)?;
     topics.extend(read_offsets(broker, group, wanted, context.version >= LAG_VERSION).await?);
     topics.extend(hidden);
     let (group_id, topics) = (group.to_owned().into(), topics.into());

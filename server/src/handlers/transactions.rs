@@ -42,7 +42,6 @@ use engine::protocol::messages::write_txn_markers::{
 use engine::protocol::{ErrorCode, IntoStatic, Shared, Str};
 use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request, owner};
 
-use super::response_budget::ResponseBudget;
 use super::route::{self, FanOut, results};
 use super::verification::{self, TransactionalAppend};
 use super::{producer_ids, response_permit};
@@ -51,6 +50,7 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
+use crate::working_memory::charge;
 
 /// First AddPartitionsToTxn version that is sent by brokers and carries several transactions.
 const ADD_BATCHED_VERSION: i16 = 4;
@@ -559,7 +559,6 @@ fn producer_state(active: ActiveProducer) -> ProducerState {
 /// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeTransactionsRequest<'_> = context.decode()?;
-    let mut budget = ResponseBudget::new(broker);
     let yield_budget = YieldBudget::new(broker.io());
     let mut described = BTreeMap::new();
     for id in &request.transactional_ids {
@@ -576,7 +575,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         let mut topics = state.topics.into_vec();
         topics.retain(|topic| allows(broker, context, Operation::Describe, Resource::Topic(&topic.topic)));
         let sizes = topics.iter().map(|it| size_of_val(it) + it.topic.len() + size_of_val(&it.partitions[..]));
-        budget.spend(2 * sizes.sum::<usize>()).await;
+        charge(broker, context, 2 * sizes.sum::<usize>())?;
         state.topics = topics.into();
         described.insert(&**id, state);
     }
@@ -642,7 +641,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         context.respond(&ListTransactionsResponse { error_code: error.code(), ..Default::default() })
     };
     // Take the permit first, because the compiled pattern may use megabytes.
-    let mut permit = response_permit(broker).await;
+    let _permit = response_permit(broker).await;
     let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
     let compiled = pattern(request.transactional_id_pattern.as_deref());
     // After an expensive compilation this pauses with the permit, which leaves most of the core to other requests.
@@ -651,8 +650,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         Ok(pattern) => pattern,
         Err(error) => return reject(error),
     };
-    let pattern_bytes = pattern.as_ref().map_or(0, Pattern::memory_bytes);
-    permit.grow_or_overdraw(pattern_bytes.saturating_sub(permit.bytes())).await;
+    charge(broker, context, pattern.as_ref().map_or(0, Pattern::memory_bytes))?;
     let (states, producer_ids) = (Arc::new(states), Arc::new(request.producer_id_filters.iter().copied().collect()));
     let (mut transaction_states, mut bytes, mut matched) = (Vec::new(), 0, 0);
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction);
@@ -678,6 +676,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             (matched, yield_budget) = (0, TimedYieldBudget::new(broker.io(), PATTERN_TIME));
         }
         yield_budget.restart_timer();
+        let charged = bytes;
         for (id, producer, state) in listed {
             let may_see = allows(broker, context, Operation::Describe, Resource::TransactionalId(&id));
             let is_listed = pattern.as_mut().filter(|_| may_see).map_or(Ok(may_see), |pattern| pattern.is_match(&id));
@@ -701,7 +700,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
             );
             return reject(ErrorCode::PolicyViolation);
         }
-        permit.grow_or_overdraw((pattern_bytes + bytes).saturating_sub(permit.bytes())).await;
+        charge(broker, context, bytes - charged)?;
     }
     context.respond(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }

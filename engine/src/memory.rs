@@ -135,6 +135,12 @@ impl Class {
         self as usize
     }
 
+    /// Returns true if this class holds long-lived state, which cannot give way to an oversized use.
+    fn is_pinned(self) -> bool {
+        use Class::*;
+        matches!(self, Groups | Transactions | Producers | FetchSessions | ShareSessions | Partitions | Connections)
+    }
+
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
         matches!(
@@ -299,6 +305,8 @@ impl MemoryBudget {
 
     /// Makes this core one of `cores` that share `allowance`. Until then, the core has an allowance of its own.
     pub(crate) fn join(&self, allowance: Allowance, cores: usize) {
+        let pinned = Class::ALL.into_iter().filter(|class| class.is_pinned());
+        allowance.resize_pinned(0, pinned.map(|class| self.used(class)).sum());
         self.0.allowance.replace(allowance);
         self.0.cores.set(cores);
     }
@@ -620,6 +628,9 @@ impl Reservation {
             class_budget.overdraft_bytes.set(bytes);
         }
         Gauge::ChargedBytes.resize(self.bytes, bytes);
+        if self.class.is_pinned() && bytes != self.bytes {
+            self.budget.0.allowance.borrow().resize_pinned(self.bytes, bytes);
+        }
         let freed = bytes < self.bytes;
         self.bytes = bytes;
         if freed {

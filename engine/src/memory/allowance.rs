@@ -31,6 +31,8 @@ use crate::limits::PROCESS_OVERHEAD_BYTES;
 
 /// Oversized uses run together while they fit into the node's memory divided by this number.
 const CONCURRENT_DIVISOR: usize = 4;
+/// The bytes of long-lived state that [`PROCESS_OVERHEAD_BYTES`] includes.
+const PINNED_IN_OVERHEAD_BYTES: usize = 8 << 20;
 
 /// A handle to a node's allowance. Clones refer to the same allowance, and can be used on any core.
 #[derive(Clone)]
@@ -40,6 +42,8 @@ struct Shared {
     node_bytes: usize,
     /// A copy of [`State::used`], which the data path reads without the lock.
     used: AtomicUsize,
+    /// The bytes of long-lived state on all cores.
+    pinned: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -155,12 +159,25 @@ impl Allowance {
     /// Creates the allowance of a node with `node_bytes` of memory.
     pub(crate) fn new(node_bytes: u64) -> Allowance {
         let node_bytes = node_bytes as usize;
-        Allowance(Arc::new(Shared { node_bytes, used: AtomicUsize::new(0), state: Mutex::default() }))
+        Allowance(Arc::new(Shared {
+            node_bytes,
+            used: AtomicUsize::new(0),
+            pinned: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }))
     }
 
-    /// Returns the most bytes that one use can have. Reject work that needs more.
+    /// Returns the most bytes that one use can have beside the node's long-lived state. Reject work that needs more.
     pub fn max_bytes(&self) -> usize {
-        self.0.node_bytes.saturating_sub(PROCESS_OVERHEAD_BYTES).max(self.0.node_bytes / 8 * 5)
+        let node_bytes = self.0.node_bytes;
+        let pinned = self.0.pinned.load(Ordering::Relaxed).saturating_sub(PINNED_IN_OVERHEAD_BYTES);
+        let when_empty = node_bytes.saturating_sub(PROCESS_OVERHEAD_BYTES).max(node_bytes / 8 * 5);
+        when_empty.saturating_sub(pinned).max(node_bytes / CONCURRENT_DIVISOR)
+    }
+
+    /// Records that some long-lived state has changed its size from `old` to `new` bytes.
+    pub(super) fn resize_pinned(&self, old: usize, new: usize) {
+        self.0.pinned.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
     }
 
     /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any.
@@ -422,6 +439,7 @@ mod tests {
     use futures_lite::future::{block_on, pending, poll_once};
 
     use super::*;
+    use crate::memory::{Class, MemoryBudget};
 
     const MIB: usize = 1 << 20;
 
@@ -452,6 +470,17 @@ mod tests {
         drop(large);
         assert!(poll(&mut small).is_some());
         assert_eq!(allowance.used(), 0);
+    }
+
+    #[test]
+    fn long_lived_state_lowers_the_largest_use() {
+        let budget = MemoryBudget::new(256 << 20);
+        let when_empty = budget.allowance().max_bytes();
+        let groups = budget.try_reserve(Class::Groups, 58 * MIB);
+        let _cache = budget.try_reserve(Class::TailCache, 20 * MIB);
+        assert_eq!(budget.allowance().max_bytes(), when_empty - 50 * MIB);
+        drop(groups);
+        assert_eq!(budget.allowance().max_bytes(), when_empty);
     }
 
     #[test]

@@ -430,9 +430,13 @@ fn deletion_during_a_sweep_does_not_freeze_the_partition() {
         client.move_to(&[2, 3], 2);
         client.produce(records(0..5));
         client.wait_for_eviction(5);
-        tiering.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Get), name: "manifest.".to_owned() }));
+        let abandoned = format!("manifest.{:020}", 2);
+        tiering.store.set_refusal(Some(Refusal { method: Some(StoreMethod::Get), name: abandoned.clone() }));
         client.produce(records(5..10));
         client.cluster.world.run_for(ms(10_000));
+        assert!(
+            tiering.store.with_objects(client.cluster.world.now(), |all| all.keys().any(|it| it.contains(&abandoned)))
+        );
         tiering.store.set_mode(StoreMode::Slow(ms(2_000)));
         client.kill(client.broker(2));
         tiering.store.set_refusal(None);

@@ -114,7 +114,14 @@ pub const CHANGE_ELEMENT_BYTES: usize = 1_536;
 pub const REQUEST_COPIES: usize = 5;
 
 /// Like [`REQUEST_COPIES`] for a request that changes the metadata. The controller and its log make further copies.
-pub const CHANGE_REQUEST_COPIES: usize = 12;
+pub const CHANGE_REQUEST_COPIES: usize = 8;
+
+/// Upper limit on the memory of a parsed JSON body, as a multiple of its size. An empty string in a list takes three
+/// bytes in the body and 24 when parsed, in a vector that may be half empty.
+pub const PARSED_JSON_FACTOR: usize = 16;
+
+/// The largest JSON body that a core parses itself, in bytes. That takes a few milliseconds.
+pub const MAX_SMALL_BODY_BYTES: usize = 512 << 10;
 
 /// Returns the most working memory that one request may need, in bytes: half of the node's memory, and at least enough
 /// for the smallest limit on array elements.

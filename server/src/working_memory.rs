@@ -58,6 +58,10 @@ pub fn estimate(broker: &Broker, context: &RequestContext) -> Result<usize, Conn
     if context.size() <= limits::TINY_REQUEST {
         return Ok(0);
     }
+    if !context.api_key.is_kafka() {
+        // The handler charges a larger body itself.
+        return Ok(context.size().min(limits::MAX_SMALL_BODY_BYTES) * limits::PARSED_JSON_FACTOR);
+    }
     let (element_bytes, copies) = match context.api {
         Api::Produce => (limits::ELEMENT_BYTES, 0),
         Api::Metadata => (limits::ELEMENT_BYTES, limits::REQUEST_COPIES),

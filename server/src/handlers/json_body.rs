@@ -4,10 +4,8 @@ use engine::protocol::{ApiError, ErrorCode};
 use serde::de::DeserializeOwned;
 
 use crate::broker::Broker;
+use crate::limits::MAX_SMALL_BODY_BYTES;
 
-/// The largest body that a core parses itself, which takes a few milliseconds. The request's working memory covers
-/// its parsed form.
-const MAX_SMALL_BODY_BYTES: usize = 512 << 10;
 /// The most memory for a large body. It fits the step of a restore that creates 10,000 partitions.
 const MAX_PARSED_BYTES: usize = 12 << 20;
 /// The memory for a string in a map or a set, with its key.

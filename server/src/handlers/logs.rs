@@ -95,8 +95,9 @@ pub async fn describe_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let yield_budget = YieldBudget::new(broker.io());
     let mut wanted: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
     for topic in request.topics.iter().flatten() {
-        yield_budget.spend(1 + topic.partitions.len()).await;
-        wanted.entry(&topic.topic).or_default().extend(&topic.partitions);
+        yield_budget.spend(1).await;
+        let partitions = wanted.entry(&topic.topic).or_default();
+        yield_budget.map(&topic.partitions, |partition| _ = partitions.insert(*partition)).await;
     }
     // The shards report all their logs. A topic with one partition needs the most memory for each.
     charge(broker, context, broker.image().partition_count * 2 * limits::ELEMENT_BYTES)?;

@@ -45,7 +45,7 @@ const RESTARTS_PER_ROUND: u64 = 3;
 const CONCURRENT_CONNECTIONS: usize = 24;
 
 /// The requests that begin an episode, in order, and the requests from which the rest of it is chosen.
-const SCRIPTS: [(&[ApiKey], &[ApiKey]); 7] = {
+const SCRIPTS: [(&[ApiKey], &[ApiKey]); 8] = {
     use ApiKey::*;
     [
         (&[JoinGroup, SyncGroup], &[ConsumerGroupHeartbeat, JoinGroup, OffsetCommit, DescribeGroups, Heartbeat]),
@@ -62,6 +62,7 @@ const SCRIPTS: [(&[ApiKey], &[ApiKey]); 7] = {
             &[InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn],
             &[Produce, TxnOffsetCommit, DescribeTransactions, ListTransactions, DescribeProducers, EndTxn],
         ),
+        (&[InitializeShareGroupState, ReadShareGroupState], &[WriteShareGroupState, ReadShareGroupState]),
         (&[Produce, Fetch], &[Fetch, ListOffsets, Metadata]),
         (&[CreateDelegationToken], &[RenewDelegationToken, DescribeDelegationToken, ExpireDelegationToken]),
     ]
@@ -236,8 +237,9 @@ fn prepare(node: &Node) -> Vec<(String, Uuid)> {
     });
     request(node, 7, &CreateTopicsRequest { topics: topics.to_vec(), timeout_ms: 60_000, validate_only: false });
     // The first lookup creates a coordinator's topic.
-    for key_type in [0, 1] {
-        request(node, 3, &FindCoordinatorRequest { key: "x".into(), key_type, ..Default::default() });
+    for key_type in [0, 1, 2] {
+        let coordinator_keys = vec!["group:AAAAAAAAAAAAAAAAAAAAAQ:0".into()];
+        request(node, 6, &FindCoordinatorRequest { coordinator_keys, key_type, ..Default::default() });
     }
     let wanted = topics.map(|topic| MetadataRequestTopic { name: Some(topic.name), ..Default::default() });
     let response = request(node, 12, &MetadataRequest { topics: Some(wanted.to_vec()), ..Default::default() });

@@ -119,10 +119,10 @@ fn offset_fetch_limits_a_group_that_is_repeated_with_other_member_ids() {
             topics: None,
             ..Default::default()
         };
-        let request = OffsetFetchRequest { groups: (0..200).map(group).collect(), ..Default::default() };
+        let request = OffsetFetchRequest { groups: (0..1_000).map(group).collect(), ..Default::default() };
         let groups = client.request(&request, 9).await.groups;
         assert_eq!((groups[20].error_code, groups[20].topics[0].partitions.len()), (0, 25));
-        assert_eq!(groups[199].error_code, E::InvalidRequest.code());
+        assert_eq!(groups[999].error_code, E::InvalidRequest.code());
     });
 }
 

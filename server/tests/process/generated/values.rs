@@ -49,13 +49,15 @@ impl Episode {
             let padding = "a".repeat(length.saturating_sub(name.len()));
             name + &padding
         };
+        // A share consumer's id is a UUID in base64.
+        let member = Some(name("member-")).filter(|name| name.len() > 22);
         Episode {
             is_heavy,
             client_id: name("client-"),
             group: name("group-"),
-            member: name("member-"),
             transactional_id: name("txn-"),
             text: name("text-"),
+            member: member.unwrap_or_else(|| format!("{:A>21}Q", rng.below(6))),
             is_static_member: rng.one_in(4),
             topic: rng.pick(topics).clone(),
             numbers: BTreeMap::new(),
@@ -76,7 +78,8 @@ impl Episode {
 
     /// Makes the following requests come from another member of the same group.
     pub(super) fn change_member(&mut self) {
-        self.member.push('+');
+        let next = char::from(b'A' + (self.member.as_bytes()[0] + 1) % 26);
+        self.member.replace_range(..1, &next.to_string());
         self.bytes.remove("MemberId");
         self.numbers.retain(|name, _| name.starts_with("Producer"));
     }
@@ -291,6 +294,7 @@ impl<'a> Values<'a> {
             "NumPartitions" | "Count" if self.episode.is_heavy => [1, 1, 3_000, 1 << 30][self.variant % 4],
             "NumPartitions" | "ReplicationFactor" | "BrokerIds" | "Replicas" | "Mechanism" | "AcknowledgeTypes" => 1,
             "Count" => 3,
+            "DeliveryState" => self.variant as i64 % 2 * 2,
             "Acks" | "ReplicaId" | "CurrentLeaderEpoch" => -1,
             "Timestamp" => [-1, -2, -3, 0][self.variant % 4],
             // No node has this id, so the broker under test stays in the cluster.

@@ -423,7 +423,7 @@ impl<'a> CompactionPass<'a> {
                 scan => scan?,
             };
             while let Some(bytes) = scan.next(self.context.io).await? {
-                self.throttle.admit(bytes.len()).await?;
+                self.throttle.admit_or_defer(bytes.len(), self.unpacked.holds_permit(&bytes)).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
                     spend(&self.yield_budget, batch.total_size()).await;
@@ -440,6 +440,8 @@ impl<'a> CompactionPass<'a> {
                         };
                     }
                 }
+                drop(bytes);
+                self.throttle.settle().await?;
             }
         }
         Ok(segments.last().expect("a compaction plan has at least one segment").end_offset)
@@ -506,7 +508,7 @@ impl<'a> CompactionPass<'a> {
         for segment in group {
             let mut scan = self.scan(segment).await?;
             while let Some(bytes) = scan.next(self.context.io).await? {
-                self.throttle.admit(bytes.len()).await?;
+                self.throttle.admit_or_defer(bytes.len(), self.unpacked.holds_permit(&bytes)).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
                     spend(&self.yield_budget, batch.total_size()).await;
@@ -530,12 +532,14 @@ impl<'a> CompactionPass<'a> {
                     }
                     let is_due = waiting.len() >= SEGMENT_WRITE_BYTES || large.is_some() && !waiting.is_empty();
                     for part in is_due.then(|| Bytes::from(std::mem::take(&mut waiting))).into_iter().chain(large) {
-                        self.throttle.admit(part.len()).await?;
+                        self.throttle.admit_or_defer(part.len(), self.unpacked.holds_permit(&bytes)).await?;
                         check_free_space(self.context.io, dir, reserved + part.len() as u64).await?;
                         append(&mut active, part, segment.received_s).await?;
                     }
                     self.unpacked.finish_batch();
                 }
+                drop(bytes);
+                self.throttle.settle().await?;
             }
             if !waiting.is_empty() {
                 check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;

@@ -71,6 +71,8 @@ pub(super) struct Throttle<'a> {
     ///
     /// Compaction normally pauses to give producers priority. It skips those pauses while this is above zero.
     owed_bytes: u64,
+    /// Bytes that were read or written with a permit of the node's allowance, and that await [`Throttle::settle`].
+    deferred_bytes: usize,
 }
 
 impl<'a> Throttle<'a> {
@@ -90,6 +92,7 @@ impl<'a> Throttle<'a> {
             work_began: io.now(),
             step_bytes: 0,
             owed_bytes: 0,
+            deferred_bytes: 0,
         }
     }
 
@@ -103,6 +106,24 @@ impl<'a> Throttle<'a> {
         self.enforce_rate(bytes as u64).await?;
         self.work_began = self.io.now();
         Ok(())
+    }
+
+    /// Like [`Throttle::admit`], but if `holds_permit`, leaves the wait to [`Throttle::settle`]. Producers may be waiting
+    /// for the permit.
+    pub(super) async fn admit_or_defer(&mut self, bytes: usize, holds_permit: bool) -> io::Result<()> {
+        if holds_permit {
+            self.deferred_bytes += bytes;
+            return Ok(());
+        }
+        self.admit(bytes).await
+    }
+
+    /// Waits for the deferred bytes. The caller must have released its permits.
+    pub(super) async fn settle(&mut self) -> io::Result<()> {
+        match std::mem::take(&mut self.deferred_bytes) {
+            0 => Ok(()),
+            bytes => self.admit(bytes).await,
+        }
     }
 
     /// Records that compaction processed a batch of `bytes`. After every `STEP_BYTES`, it may pause so that it does not

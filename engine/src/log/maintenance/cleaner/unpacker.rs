@@ -93,4 +93,9 @@ impl Unpacker {
         self.granted = Some(allowance.acquire_for(batch.bytes(), window + COPIES * cap).await);
         run(&mut self.filter, cap).await
     }
+
+    /// Returns true if the batches `read`, or the work on one of them, hold a permit of the node's allowance.
+    pub(super) fn holds_permit(&self, read: &[u8]) -> bool {
+        self.granted.is_some() || self.memory.allowance().covers(read)
+    }
 }

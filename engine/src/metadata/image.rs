@@ -58,6 +58,8 @@ pub struct MetadataImage {
     pub topics: Map<Uuid, Arc<Topic>>,
     /// The total number of partitions of all topics.
     pub partition_count: usize,
+    /// The total length of all topic names, in bytes.
+    pub(crate) name_bytes: usize,
     /// The ids of recently deleted topics.
     ///
     /// A broker consults this list when it finds a log directory whose topic is not in the metadata. A listed topic was
@@ -114,6 +116,7 @@ impl Default for MetadataImage {
             instance_id: String::new(),
             topics: Map::default(),
             partition_count: 0,
+            name_bytes: 0,
             deleted: Arc::default(),
             names: Map::default(),
             metric_names: Map::default(),
@@ -341,6 +344,7 @@ impl MetadataImage {
                 // The topic may be unknown: for a deleted topic, a snapshot contains only this record.
                 if let Some(topic) = self.topics.get(id).cloned() {
                     self.partition_count -= topic.partitions.len();
+                    self.name_bytes -= topic.name.len();
                     self.topics.remove_mut(id);
                     for partition in self.remote.partitions_of(*id).collect::<Vec<_>>() {
                         self.remote.pointers.remove_mut(&(*id, partition));
@@ -472,6 +476,7 @@ impl MetadataImage {
             instance_id,
             topics,
             partition_count: _,
+            name_bytes: _,
             deleted,
             names: _,
             metric_names: _,
@@ -596,6 +601,7 @@ impl MetadataImage {
         }
         let topic = Topic { name: name.to_owned(), id, partitions: Vec::new(), configs: BTreeMap::new() };
         self.topics.insert_mut(id, Arc::new(topic));
+        self.name_bytes += name.len();
         self.names.insert_mut(name.to_owned(), id);
         assert_eq!(self.names.size(), self.topics.size(), "the topic name index must have exactly one entry per topic");
         if let Some(name) = metric_name(name) {

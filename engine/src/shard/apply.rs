@@ -15,7 +15,7 @@ use super::storage::data_dirs::DirAssignment;
 use super::tiering::remote_range;
 use crate::io::local::Notify;
 use crate::io::{Class, YieldBudget};
-use crate::limits::PARTITION_BYTES;
+use crate::limits::{PARTITION_BYTES, TOPIC_NAME_COPIES};
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::fallback_name;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
@@ -166,12 +166,12 @@ impl Shard {
     }
 
     /// Reserves a fixed amount of this shard's memory budget for each partition that it now has, and its part of the
-    /// memory of the settings. The budget's limit is not checked here, because the controller has already verified that
-    /// both fit.
+    /// memory of the settings and the topic names. The budget's limit is not checked here, because the controller has
+    /// already limited their number.
     pub(crate) fn update_partition_memory(&self, image: &MetadataImage) {
         let partition_bytes = self.context.partitions.borrow().len() * PARTITION_BYTES;
-        let setting_bytes = image.setting_bytes / self.context.shards;
-        self.partition_memory.borrow_mut().force_resize(partition_bytes + setting_bytes);
+        let metadata_bytes = (image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES) / self.context.shards;
+        self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes);
     }
 
     fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {

@@ -108,7 +108,7 @@ pub async fn start(
     if context.api.changes_metadata() {
         changes::sync_acls(broker, &context).await;
     }
-    let response = serve_within_memory(broker, &context).await?;
+    let response = Box::pin(serve_within_memory(broker, &context)).await?;
     let mut response = match try_reserve_response(broker.core.memory_budget(), response) {
         Ok(response) => response,
         // Drop the response, and build it again once memory is available.
@@ -116,7 +116,7 @@ pub async fn start(
             let bytes = response.memory;
             drop(response);
             let mut reservation = reserve(broker, &context, response_memory_class(bytes), bytes).await?;
-            let response = serve_within_memory(broker, &context).await?;
+            let response = Box::pin(serve_within_memory(broker, &context)).await?;
             reservation.shrink_to(reservation.bytes().min(response.memory));
             Response { reservation: Some(reservation), ..response }
         }
@@ -147,10 +147,14 @@ async fn serve_within_memory(broker: &Rc<Broker>, context: &RequestContext) -> R
     let mut bytes = estimate;
     loop {
         let _turn = working_memory::reserve(broker, context, estimate, bytes).await?;
-        let served = serve_timed(broker, context).await.and_then(|response| match is_repeatable(context.api_key) {
-            true => working_memory::charge_response(broker, context, &response).map(|()| response),
-            false => Ok(response),
-        });
+        let served = if is_repeatable(context.api_key) {
+            // A request that changes something is not abandoned. It has a timeout of its own.
+            let overdue = async { Err(working_memory::overdue(broker, context).await) };
+            let served = future::or(serve_timed(broker, context), overdue).await;
+            served.and_then(|response| working_memory::charge_response(broker, context, &response).map(|()| response))
+        } else {
+            serve_timed(broker, context).await
+        };
         match served {
             Err(ConnectionError::NeedsMemory(needed)) => {
                 let max = working_memory::max_bytes(broker, context);

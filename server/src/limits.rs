@@ -133,7 +133,7 @@ pub fn max_working_bytes(memory_bytes: u64) -> usize {
 /// work, and keeps more memory from other requests.
 pub const WORKING_MEMORY_GROWTH: usize = 3;
 
-/// How long a ListOffsets or DeleteRecords request may wait for its partitions if its working memory is oversized.
+/// How long a request with oversized working memory may wait for other cores while other requests need that memory.
 pub const MAX_OVERSIZED_WAIT: Duration = Duration::from_secs(10);
 
 /// How many potentially huge responses, such as group or producer descriptions, a core builds at once. They can be far

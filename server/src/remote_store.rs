@@ -326,7 +326,6 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
 
 /// Fails if the directory of `request` is reached through a symbolic link below `root`. Such a link could make the
 /// broker delete its own data.
-#[expect(clippy::disallowed_methods, reason = "runs on the store's own threads")]
 fn check_no_link(root: &Path, request: &StoreRequest) -> std::io::Result<()> {
     let directory = match request {
         StoreRequest::List { directory, .. } => Path::new(directory),

@@ -72,6 +72,13 @@ pub enum ConnectionError {
         /// The limit on the request's working memory.
         max: usize,
     },
+    /// The request has held oversized working memory for too long.
+    #[error(
+        "other clients are waiting for the memory of this very large {} request, which is making no progress; send \
+         smaller requests, or raise --memory",
+        .0.name()
+    )]
+    HoldsMemory(ApiKey),
     /// The handler needs the given bytes of working memory. The dispatcher waits for them and runs the handler again.
     #[error("the request needs {0} bytes of memory")]
     NeedsMemory(usize),
@@ -112,6 +119,7 @@ impl ConnectionError {
             ConnectionError::TooManyElements(_)
             | ConnectionError::ExceedsMemory { .. }
             | ConnectionError::NeedsMemory(_) => rejections.size.add(1),
+            ConnectionError::HoldsMemory(_) => rejections.slow.add(1),
             ConnectionError::Malformed(_) => rejections.malformed.add(1),
             ConnectionError::Unsupported { .. } => rejections.unsupported.add(1),
             ConnectionError::Encode(_) | ConnectionError::StaleMetadata | ConnectionError::Stopping => {

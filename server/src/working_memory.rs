@@ -11,7 +11,6 @@
 //!
 //! Invariant: a request never waits for working memory while it holds some.
 
-use bytes::Bytes;
 use engine::memory::{Class as Memory, Permit, Reservation};
 use futures_lite::future;
 
@@ -35,8 +34,6 @@ struct Held {
     bytes: usize,
     reservation: Option<Reservation>,
     permit: Option<Permit>,
-    /// The frame of a Produce request, with the permit attached. The shards can then extend that permit.
-    _covered_frame: Option<Bytes>,
 }
 
 impl WorkingMemory {
@@ -123,20 +120,28 @@ pub async fn reserve<'b>(
         held.reservation =
             Some(wait_for_memory(broker, &context.client, budget.empty_reservation(class), bytes).await?);
     } else {
-        let granted = async { Ok(budget.allowance().acquire_for(context.body(), bytes).await) };
+        let granted = async { Ok(budget.allowance().acquire_working(context.body(), bytes).await) };
         let disconnected = async {
             context.client.disconnected().await;
             Err(ConnectionError::Disconnected)
         };
-        let permit = future::or(granted, disconnected).await?;
-        if context.api == Api::Produce && !budget.allowance().covers(context.body()) {
-            held._covered_frame = Some(permit.attach(context.share(context.body())));
-        } else {
-            held.permit = Some(permit);
-        }
+        held.permit = Some(future::or(granted, disconnected).await?);
     }
     context.working_memory.borrow_mut().held = Some(Box::new(held));
     Ok(turn)
+}
+
+/// Completes when the request has held oversized working memory for too long, and others are waiting for the allowance.
+/// The request may be waiting for one of them.
+pub async fn overdue(broker: &Broker, context: &RequestContext) -> ConnectionError {
+    if !context.working_memory.borrow().is_oversized() {
+        return future::pending().await;
+    }
+    broker.io().sleep(limits::MAX_OVERSIZED_WAIT).await;
+    while !broker.core.memory_budget().allowance().has_waiters() {
+        broker.io().sleep(limits::REAPER_INTERVAL).await;
+    }
+    ConnectionError::HoldsMemory(context.api_key)
 }
 
 /// Raises the request's loan from the tail cache to `bytes`. Returns false if that is not possible without waiting.

@@ -11,7 +11,7 @@ use crate::protocol::{ErrorCode, Str};
 
 /// Returns true if a planted bug has removed the limits on the length of ids.
 pub(super) fn are_unlimited() -> bool {
-    planted!(CopiesMemberIdPerPartition) || planted!(UnboundedOffsetCommit)
+    [planted!(CopiesMemberIdPerPartition), planted!(UnboundedOffsetCommit)].contains(&true)
 }
 
 fn check(id: &str, error: ErrorCode) -> Result<(), ErrorCode> {

@@ -10,11 +10,15 @@
 //! let _permit = allowance.acquire_for(&frame, bytes).await;
 //! ```
 //!
-//! Two rules prevent deadlock:
+//! The working memory of requests does not join that queue; see [`Allowance::acquire_working`]. Such a request may
+//! itself wait for a batch in the queue, and ordinary requests must not wait behind a slow upload.
+//!
+//! Three rules prevent deadlock:
 //!
 //! - A task that holds a permit asks for more only with [`Allowance::acquire_for`], and names a buffer to which that
 //!   permit is attached. Such an *extension* overtakes the queue, and never waits for a holder that itself waits.
 //! - A holder does not wait for a client without a time limit. It gives up if [`Allowance::has_waiters`] stays true.
+//! - A holder of working memory waits for nothing without a time limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -79,6 +83,8 @@ enum Kind {
     /// More memory for the holder with this id.
     Extension(u64),
     Urgent,
+    /// The working memory of a request, with the id of the holder of its frame, if there is one.
+    Working(Option<u64>),
 }
 
 struct Waiter {
@@ -89,6 +95,7 @@ struct Waiter {
 
 struct Holder {
     bytes: usize,
+    is_working: bool,
     /// The addresses of the buffer to which the permit is attached; empty if there is none.
     buffer: Range<usize>,
     /// The grant that every cache must confirm before the holder may begin; 0 if it need not wait.
@@ -115,11 +122,12 @@ impl State {
         Some((*id, holder.bytes))
     }
 
-    fn hold(&mut self, id: u64, bytes: usize, waker: Option<Waker>, must_await_caches: bool) {
+    fn hold(&mut self, id: u64, kind: Kind, bytes: usize, waker: Option<Waker>, must_await_caches: bool) {
         self.used += bytes;
         self.grants += 1;
         let awaited_grant = if must_await_caches { self.grants } else { 0 };
-        self.holders.insert(id, Holder { bytes, buffer: 0..0, awaited_grant, waker });
+        let is_working = matches!(kind, Kind::Working(_));
+        self.holders.insert(id, Holder { bytes, is_working, buffer: 0..0, awaited_grant, waker });
         self.woken.extend(self.caches.values_mut().filter_map(|cache| cache.waker.take()));
     }
 
@@ -133,21 +141,47 @@ impl State {
 
     /// Returns true if every holder waits for an extension, so that none will release memory.
     fn are_all_holders_waiting(&self) -> bool {
-        let parent = |waiter: &Waiter| if let Kind::Extension(id) = waiter.kind { Some(id) } else { None };
+        let parent = |waiter: &Waiter| match waiter.kind {
+            Kind::Extension(id) => Some(id),
+            Kind::Working(frame) => frame,
+            Kind::Ordinary | Kind::Urgent => None,
+        };
         let overtaking = self.waiters.values().take_while(|waiter| waiter.kind != Kind::Ordinary);
         let parents: BTreeSet<u64> = overtaking.filter_map(parent).collect();
         self.holders.keys().all(|id| parents.contains(id))
     }
 
-    /// Returns the first waiter that can be granted. An ordinary claim overtakes no other claim.
+    /// Returns the first waiter that can be granted. An ordinary claim overtakes no other ordinary claim, and no claim
+    /// for working memory overtakes another.
     fn next_to_grant(&self, concurrent_bytes: usize, max_bytes: usize) -> Option<QueuePosition> {
         let is_stuck = self.are_all_holders_waiting();
-        for (index, (position, waiter)) in self.waiters.iter().enumerate() {
+        let working: usize = self.holders.values().filter(|it| it.is_working).map(|it| it.bytes).sum();
+        let is_queue_idle = self.holders.values().all(|it| it.is_working);
+        let next_ordinary = self.waiters.values().find(|waiter| waiter.kind == Kind::Ordinary);
+        // Otherwise a stream of requests could keep the largest batches from ever fitting.
+        let kept_free = next_ordinary.filter(|_| is_queue_idle).map_or(0, |waiter| waiter.bytes);
+        let mut is_working_blocked = false;
+        let mut is_queue_blocked = false;
+        for (position, waiter) in &self.waiters {
             let total = self.used.saturating_add(waiter.bytes);
-            if waiter.kind == Kind::Ordinary {
-                return (index == 0 && (total <= concurrent_bytes || self.holders.is_empty())).then_some(*position);
-            }
-            if total <= max_bytes || is_stuck {
+            let is_granted = match waiter.kind {
+                Kind::Ordinary => {
+                    let has_turn = !is_queue_blocked && (total - working <= concurrent_bytes || is_queue_idle);
+                    return (has_turn && (total <= max_bytes || self.holders.is_empty())).then_some(*position);
+                }
+                Kind::Working(frame) => {
+                    let has_turn = !is_working_blocked && (working + waiter.bytes <= concurrent_bytes || working == 0);
+                    is_working_blocked = true;
+                    // The holders of frames release nothing before they get their working memory.
+                    let ends_wait = frame.is_some() && is_stuck || self.holders.is_empty() && kept_free == 0;
+                    has_turn && total.saturating_add(kept_free) <= max_bytes || ends_wait
+                }
+                Kind::Extension(_) | Kind::Urgent => {
+                    is_queue_blocked = true;
+                    total <= max_bytes || is_stuck
+                }
+            };
+            if is_granted {
                 return Some(*position);
             }
         }
@@ -180,9 +214,12 @@ impl Allowance {
         self.0.pinned.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
     }
 
-    /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any.
+    /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any. The
+    /// work must also fit beside the other buffers that were granted together with that one.
     pub fn max_for(&self, data: &[u8]) -> usize {
-        self.max_bytes().saturating_sub(self.inspect(|state| state.holder_of(data)).map_or(0, |(_, bytes)| bytes))
+        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let held = self.inspect(|state| state.holder_of(data)).map_or(0, |(_, bytes)| bytes.max(concurrent_bytes));
+        self.max_bytes().saturating_sub(held)
     }
 
     /// Returns the bytes that are granted now.
@@ -211,6 +248,12 @@ impl Allowance {
         self.claim(bytes, None, |state| state.holder_of(data).map_or(Kind::Ordinary, |(id, _)| Kind::Extension(id)))
     }
 
+    /// Claims `bytes` of working memory for the request in `frame`. Such claims take turns only among themselves, and
+    /// are granted whenever they fit beside the other uses.
+    pub fn acquire_working(&self, frame: &[u8], bytes: usize) -> Claim {
+        self.claim(bytes, None, |state| Kind::Working(state.holder_of(frame).map(|(id, _)| id)))
+    }
+
     /// Like [`Allowance::acquire`], but takes the place of an earlier claim that was given up.
     pub(crate) fn acquire_again(&self, ticket: Option<Ticket>, bytes: usize) -> Claim {
         self.claim(bytes, ticket, |_| Kind::Ordinary)
@@ -231,7 +274,7 @@ impl Allowance {
     pub(crate) fn force(&self, bytes: usize) -> Permit {
         let id = self.update(|state| {
             let id = state.next_id();
-            state.hold(id, bytes, None, false);
+            state.hold(id, Kind::Urgent, bytes, None, false);
             id
         });
         Permit { allowance: self.clone(), id }
@@ -271,7 +314,13 @@ impl Allowance {
             let result = change(state);
             while let Some(position) = state.next_to_grant(concurrent_bytes, self.max_bytes()) {
                 let waiter = state.waiters.remove(&position).expect("the waiter was just found");
-                state.hold(position.id, waiter.bytes, waiter.waker, state.used + waiter.bytes > concurrent_bytes);
+                state.hold(
+                    position.id,
+                    waiter.kind,
+                    waiter.bytes,
+                    waiter.waker,
+                    state.used + waiter.bytes > concurrent_bytes,
+                );
             }
             let confirmed = state.confirmed_grant();
             let ready = state.holders.values_mut().filter(|holder| holder.awaited_grant <= confirmed);
@@ -473,6 +522,30 @@ mod tests {
     }
 
     #[test]
+    fn working_memory_neither_waits_for_the_queue_nor_blocks_it() {
+        let allowance = allowance();
+        let upload = frame(&allowance, 90 * MIB);
+        let mut batch = allowance.acquire(100 * MIB);
+        let _working = poll(&mut allowance.acquire_working(&[], 5 * MIB)).expect("it fits beside the upload");
+        drop(upload);
+        assert!(poll(&mut batch).is_some(), "the request may be waiting for this batch");
+    }
+
+    #[test]
+    fn working_memory_gives_way_to_a_batch_that_needs_all_memory() {
+        let allowance = allowance();
+        let first = poll(&mut allowance.acquire_working(&[], 5 * MIB)).expect("the allowance is unused");
+        let mut batch = allowance.acquire(allowance.max_bytes());
+        let mut second = allowance.acquire_working(&[], 5 * MIB);
+        assert!(poll(&mut batch).is_none() && poll(&mut second).is_none());
+        drop(first);
+        let batch = poll(&mut batch).expect("the batch is next");
+        assert!(poll(&mut second).is_none());
+        drop(batch);
+        assert!(poll(&mut second).is_some());
+    }
+
+    #[test]
     fn long_lived_state_lowers_the_largest_use() {
         let budget = MemoryBudget::new(256 << 20);
         let when_empty = budget.allowance().max_bytes();
@@ -489,10 +562,9 @@ mod tests {
         let frames = [frame(&allowance, 30 * MIB), frame(&allowance, 30 * MIB)];
         let mut later = allowance.acquire(100 * MIB);
         let mut first = allowance.acquire_for(&frames[0][1..], allowance.max_for(&frames[0]));
-        assert!(poll(&mut first).is_none(), "the other holder may still finish");
         let mut second = allowance.acquire_for(&frames[1], allowance.max_for(&frames[1]));
-        let first = poll(&mut first).expect("both holders wait");
-        assert!(poll(&mut second).is_none());
+        let first = poll(&mut first).expect("the extension fits beside both frames");
+        assert!(poll(&mut second).is_none() && allowance.used() <= allowance.max_bytes());
         drop(first);
         let [finished, _waiting] = frames;
         drop(finished);

@@ -162,6 +162,19 @@ fn zstd_windows_take_turns() {
     }
 }
 
+/// The request holds oversized working memory while its lookup waits for the window.
+#[test]
+fn a_large_request_gets_the_window_for_its_own_lookup() {
+    let node = Node::start("own-lookup", 2, 256, 1, &[]);
+    let mut client = node.client(0);
+    produce(&mut client, &zstd_batch(800, usize::MAX));
+    let partitions = (0..20_000).map(|partition_index| ListOffsetsPartition { partition_index, ..Default::default() });
+    let topics = vec![ListOffsetsTopic { name: TOPIC.into(), partitions: partitions.collect() }];
+    let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+    let code = client.request(&request, 5, |it: ListOffsetsResponse<'_>| it.topics[0].partitions[0].error_code);
+    assert_eq!(code.expect("the broker responds"), 0);
+}
+
 #[test]
 fn largest_batch_is_produced_and_fetched_on_every_core() {
     let node = Node::start("largest-batch", 4, 256, 4, &[("message.timestamp.type", "LogAppendTime")]);

@@ -27,6 +27,9 @@ pub const MAX_OVERSIZED_TURN: Duration = Duration::from_secs(20);
 /// broker's partition limit is the memory available for partitions divided by this value.
 pub(crate) const PARTITION_BYTES: usize = 2_750;
 
+/// The approximate size of a partition's record in the metadata log, in bytes.
+pub(crate) const PARTITION_RECORD_BYTES: usize = 100;
+
 /// The measured number of copies of a topic's name: in the metadata and its indexes, in the statistics, and in paths.
 pub(crate) const TOPIC_NAME_COPIES: usize = 7;
 

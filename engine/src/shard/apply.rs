@@ -15,7 +15,7 @@ use super::storage::data_dirs::DirAssignment;
 use super::tiering::remote_range;
 use crate::io::local::Notify;
 use crate::io::{Class, YieldBudget};
-use crate::limits::{PARTITION_BYTES, TOPIC_NAME_COPIES};
+use crate::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::fallback_name;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
@@ -166,11 +166,15 @@ impl Shard {
     }
 
     /// Reserves a fixed amount of this shard's memory budget for each partition that it now has, and its part of the
-    /// memory of the settings and the topic names. The budget's limit is not checked here, because the controller has
-    /// already limited their number.
+    /// memory of the settings, the topic names and the Raft log. The budget's limit is not checked here, because the
+    /// controller has already limited them.
     pub(crate) fn update_partition_memory(&self, image: &MetadataImage) {
         let partition_bytes = self.context.partitions.borrow().len() * PARTITION_BYTES;
-        let metadata_bytes = (image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES) / self.context.shards;
+        let image_bytes = image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES;
+        // The Raft log stays in memory until it has grown to twice the size of a snapshot.
+        let snapshot_bytes = image.setting_bytes + image.name_bytes + image.partition_count * PARTITION_RECORD_BYTES;
+        let raft_bytes = if self.context.is_clustered { 2 * snapshot_bytes } else { 0 };
+        let metadata_bytes = (image_bytes + raft_bytes) / self.context.shards;
         self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes);
     }
 

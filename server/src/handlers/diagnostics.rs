@@ -7,15 +7,19 @@ use engine::protocol::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::authorize_cluster;
-use super::{error_fields, exclusive_response_permit, json_body};
+use super::{error_fields, json_body};
 use crate::broker::Broker;
 use crate::http::monitoring;
 use crate::logging;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::Operation;
+use crate::working_memory::charge;
 
 /// The longest request body that is parsed.
 const MAX_BODY_BYTES: usize = 1 << 10;
+
+/// The working memory for the metrics, their JSON form and the response, unless that exceeds a quarter of `--memory`.
+const MAX_RENDER_BYTES: usize = 64 << 20;
 
 /// The request body. The response body is one JSON string.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -36,7 +40,9 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let request: CorelogDiagnosticsRequest<'_> = context.decode()?;
     let request = authorize_cluster(broker, context, Operation::Alter)
         .and_then(|()| json_body::decode::<_, MAX_BODY_BYTES>(&request.body));
-    let _permit = if request.is_ok() { Some(exclusive_response_permit(broker).await) } else { None };
+    if request.is_ok() {
+        charge(broker, context, (broker.config.node.memory_bytes as usize / 4).min(MAX_RENDER_BYTES))?;
+    }
     let result = match request {
         Ok(request) => render(broker, request).await,
         Err(rejected) => Err(rejected),

@@ -62,21 +62,9 @@ pub(crate) fn error_fields<T>(result: &Result<T, ApiError>) -> (i16, Option<Str<
 /// Only a few such responses are built at a time. They can be far larger than their requests, and their memory use is
 /// unknown until they are encoded.
 pub(crate) async fn response_permit(broker: &Broker) -> Reservation {
-    reserve_processing_share(broker, limits::RESPONSE_PERMITS).await
-}
-
-/// Waits for the exclusive right to build a large response on this CPU core. The returned reservation acts as a lock,
-/// because it holds the core's entire memory budget for request processing.
-///
-/// Used for responses that take much more memory to build than their encoded size.
-pub(crate) async fn exclusive_response_permit(broker: &Broker) -> Reservation {
-    reserve_processing_share(broker, 1).await
-}
-
-async fn reserve_processing_share(broker: &Broker, parts: usize) -> Reservation {
     let memory_budget = broker.core.memory_budget();
     let mut held = memory_budget.empty_reservation(Memory::RequestProcessing);
-    held.grow_or_overdraw(memory_budget.limit(Memory::RequestProcessing) / parts).await;
+    held.grow_or_overdraw(memory_budget.limit(Memory::RequestProcessing) / limits::RESPONSE_PERMITS).await;
     held
 }
 

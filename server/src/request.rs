@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::io::{Instant, copy_out};
 use engine::limits::WAITER_BYTES;
-use engine::memory::{Class as Memory, MemoryBudget, Reservation};
+use engine::memory::{Class as Memory, MemoryBudget, Permit, Reservation};
 use engine::node::coordinators::Stopping;
 use engine::protocol::frame::PREFIX_BYTES;
 use engine::protocol::{
@@ -24,7 +24,6 @@ use smallvec::SmallVec;
 use crate::apis::Api;
 use crate::client::Client;
 use crate::quota::QuotaManager;
-use crate::working_memory::WorkingMemory;
 use crate::{limits, stats};
 
 /// Which other requests on the same connection may be processed concurrently with a request.
@@ -132,6 +131,34 @@ impl ConnectionError {
 impl From<Stopping> for ConnectionError {
     fn from(_: Stopping) -> ConnectionError {
         ConnectionError::Stopping
+    }
+}
+
+/// The memory for decoding one request and building its response. The module `working_memory` reserves it.
+#[derive(Default)]
+pub struct WorkingMemory {
+    /// The bytes that the current run of the handler has charged, including the estimate from the request's size.
+    pub(crate) used: usize,
+    pub(crate) held: Option<Box<HeldMemory>>,
+}
+
+/// Working memory of `bytes`, held as a reservation or, if it is oversized, as a permit.
+#[derive(Default)]
+pub(crate) struct HeldMemory {
+    pub(crate) bytes: usize,
+    pub(crate) reservation: Option<Reservation>,
+    pub(crate) permit: Option<Permit>,
+}
+
+impl WorkingMemory {
+    /// Returns true if the request holds a permit of the node's allowance, for which other requests may be waiting.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.held.as_ref().is_some_and(|held| held.permit.is_some())
+    }
+
+    /// Returns the bytes that the request may use without further memory.
+    pub(crate) fn reserved(&self) -> usize {
+        self.held.as_ref().map_or(0, |held| held.bytes).max(limits::UNRESERVED_WORKING_BYTES)
     }
 }
 

@@ -11,41 +11,15 @@
 //!
 //! Invariant: a request never waits for working memory while it holds some.
 
-use engine::memory::{Class as Memory, Permit, Reservation};
+use engine::memory::Class as Memory;
 use futures_lite::future;
 
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::large_requests::PoolPermit;
 use crate::limits;
-use crate::request::{ConnectionError, RequestContext, Response};
+use crate::request::{ConnectionError, HeldMemory, RequestContext, Response, WorkingMemory};
 use crate::response_memory::wait_for_memory;
-
-/// The working memory of one request.
-#[derive(Default)]
-pub struct WorkingMemory {
-    /// The bytes that the current run of the handler has charged, including the estimate from the request's size.
-    used: usize,
-    held: Option<Box<Held>>,
-}
-
-#[derive(Default)]
-struct Held {
-    bytes: usize,
-    reservation: Option<Reservation>,
-    permit: Option<Permit>,
-}
-
-impl WorkingMemory {
-    /// Returns true if the request holds a permit of the node's allowance, for which other requests may be waiting.
-    pub fn is_oversized(&self) -> bool {
-        self.held.as_ref().is_some_and(|held| held.permit.is_some())
-    }
-
-    fn reserved(&self) -> usize {
-        self.held.as_ref().map_or(0, |held| held.bytes).max(limits::UNRESERVED_WORKING_BYTES)
-    }
-}
 
 /// Returns the working memory that follows from the size of a request, in bytes.
 ///
@@ -115,7 +89,7 @@ pub async fn reserve<'b>(
         }
         None => None,
     };
-    let mut held = Held { bytes, ..Held::default() };
+    let mut held = HeldMemory { bytes, ..HeldMemory::default() };
     if bytes <= budget.oversized_bytes() {
         held.reservation =
             Some(wait_for_memory(broker, &context.client, budget.empty_reservation(class), bytes).await?);

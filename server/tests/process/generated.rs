@@ -114,7 +114,7 @@ impl Generator {
             node.check(0, &mut self.maxima).map_err(|problem| format!("after start {restart}: {problem}"))?;
             let end = self.sent + requests / (RESTARTS_PER_ROUND + 1);
             let mut connections =
-                ["admin", "application", "stranger"].map(|user| Connection::new(node.broker.address, user));
+                ["admin", "application", "guest"].map(|user| Connection::new(node.broker.address, user));
             while self.sent < end {
                 let connection = &mut connections[*rng.pick(&[0, 0, 0, 0, 1, 1, 1, 1, 1, 2])];
                 self.run_episode(&mut node, connection, &topics, &mut rng)?;

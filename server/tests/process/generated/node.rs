@@ -32,7 +32,7 @@ const PROPERTIES: &str = "\
     node.id=1\n\
     sasl.enabled.mechanisms=PLAIN\n\
     listener.name.sasl_plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule \
-        required user_admin=\"pw\" user_application=\"pw\" user_stranger=\"pw\";\n\
+        required user_admin=\"pw\" user_application=\"pw\" user_guest=\"pw\";\n\
     authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
     super.users=User:admin\n\
     delegation.token.secret.key=0123456789abcdef0123456789abcdef\n\

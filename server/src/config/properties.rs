@@ -41,7 +41,8 @@ const IGNORABLE_PREFIXES: [&str; 12] = [
 /// # Errors
 /// A message with the number of the malformed line.
 pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
-    read(PropertiesIter::new(bytes))
+    // The parser's own decoder panics if the file ends within a character.
+    parse_text(&encoding_rs::WINDOWS_1252.decode(bytes).0)
 }
 
 /// Like [`parse`], for text that is already decoded.
@@ -118,5 +119,16 @@ fn with_suggestion(name: &str) -> String {
         None if name.contains('.') => name.to_owned(),
         // A key that does not look like a config name may be a secret that ended up on its own line.
         None => "(redacted)".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_may_end_within_a_character() {
+        assert_eq!(parse(b"a=\xe9").expect("Latin-1 is valid")["a"], "\u{e9}");
+        assert_eq!(parse(b"\xfe\xff\0a\0=\0").expect("the rest is replaced")["a"], "\u{fffd}");
     }
 }

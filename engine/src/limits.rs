@@ -464,7 +464,7 @@ pub(crate) const MAX_PATTERN_VISITS: usize = 12_000_000;
 pub const PATTERN_TIME: Duration = Duration::from_secs(2);
 
 /// The highest log end offset that a restore or a producer can bring about. It is half of what the readers of journals,
-/// checkpoints and indexes accept ([`is_plausible_count`]). The other half is for transaction markers, which are never
+/// checkpoints and indexes accept (`is_plausible_count`). The other half is for transaction markers, which are never
 /// refused.
 pub const MAX_LOG_END_OFFSET: i64 = 1 << 61;
 

@@ -1,6 +1,6 @@
 //! The length limit on the ids and names that clients choose and coordinators store.
 //!
-//! Every request to a coordinator passes [`Request::check_ids`]. A request that only lists or describes ids needs no
+//! Every request to a coordinator passes `Request::check_ids`. A request that only lists or describes ids needs no
 //! check, because a longer id cannot exist.
 
 use super::Request;

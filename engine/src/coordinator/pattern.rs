@@ -6,7 +6,7 @@
 //! too expensive to build, or is nested too deeply.
 //!
 //! A match runs a lazy DFA one byte at a time. A transition that the DFA has not cached may visit every state of the
-//! automaton, so the match counts such transitions and gives up after `MAX_PATTERN_VISITS`. The count does not depend
+//! automaton, so the match counts such transitions and fails after `MAX_PATTERN_VISITS`. The count does not depend
 //! on a clock.
 //!
 //! Invariant: a pattern must match the whole name. The tests compare against RE2/J's recorded results for several
@@ -33,7 +33,7 @@ pub struct Pattern {
     cache: Cache,
 }
 
-/// The error of a match that was given up because of its cost.
+/// The error of a match that was stopped because of its cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("matching the pattern against a name takes too long")]
 pub struct MatchTooExpensive;

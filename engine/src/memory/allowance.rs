@@ -17,8 +17,9 @@
 //!
 //! - A task that holds a permit asks for more only with [`Allowance::acquire_for`], and names a buffer to which that
 //!   permit is attached. Such an *extension* overtakes the queue, and never waits for a holder that itself waits.
-//! - A holder does not wait for a client without a time limit. It gives up if [`Allowance::has_waiters`] stays true.
-//! - A holder of working memory waits for nothing without a time limit.
+//! - A holder waits for a client only for a limited time. It releases its permit if [`Allowance::has_waiters`] stays
+//!   true.
+//! - Every wait of a holder of working memory has a time limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -254,7 +255,7 @@ impl Allowance {
         self.claim(bytes, None, |state| Kind::Working(state.holder_of(frame).map(|(id, _)| id)))
     }
 
-    /// Like [`Allowance::acquire`], but takes the place of an earlier claim that was given up.
+    /// Like [`Allowance::acquire`], but takes the queue position of an earlier claim that was cancelled.
     pub(crate) fn acquire_again(&self, ticket: Option<Ticket>, bytes: usize) -> Claim {
         self.claim(bytes, ticket, |_| Kind::Ordinary)
     }
@@ -280,7 +281,7 @@ impl Allowance {
         Permit { allowance: self.clone(), id }
     }
 
-    /// Registers a cache that gives up memory to the holders.
+    /// Registers a cache that shrinks when permits are granted.
     pub(crate) fn watch(&self) -> CacheWatch {
         let id = self.update(|state| {
             let id = state.next_id();
@@ -333,7 +334,7 @@ impl Allowance {
     }
 }
 
-/// A place in the allowance's queue, and a future that yields the [`Permit`]. Dropping it gives up the place.
+/// A place in the allowance's queue, and a future that yields the [`Permit`]. Dropping it cancels the claim.
 #[must_use = "a claim holds up later claims until it is awaited or dropped"]
 pub struct Claim {
     allowance: Allowance,

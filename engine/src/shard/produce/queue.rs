@@ -317,7 +317,7 @@ impl Shard {
         None
     }
 
-    /// Completes when a validation that starts now must give up: at its request's `deadline`, or when it has held up
+    /// Completes when a validation that starts now must stop: at its request's `deadline`, or when it has held up
     /// the users of the node's allowance for too long.
     async fn validation_timeout(&self, deadline: Instant) {
         let io = &self.context.io;

@@ -122,7 +122,7 @@ fn read_costs(address: SocketAddr) -> Costs {
     entries.map(|(name, value)| (name.to_owned(), value.parse().expect("a cost is a number"))).collect()
 }
 
-/// What became of a request.
+/// The result of sending a request.
 pub(super) enum Outcome {
     /// The start of the response, without its length prefix.
     Response(Vec<u8>),

@@ -25,7 +25,7 @@ const MAX_TICKETS: usize = 1_024;
 pub(crate) enum WaitPolicy {
     /// It waits for its turn. The reader must hold no other permit.
     Unlimited,
-    /// It soon gives up, and the next read of the batch takes its place in the queue. This is for a fetch, which may
+    /// It soon times out, and the next read of the batch gets its queue position. This is for a fetch, which may
     /// already hold a permit through another core.
     Brief,
     /// It overtakes the queue. This is for replication, for which the holders may be waiting.
@@ -35,12 +35,12 @@ pub(crate) enum WaitPolicy {
 /// One core's reads that wait for the allowance.
 #[derive(Default)]
 pub(super) struct OversizedReads {
-    /// The places of the reads that have given up, by partition and offset.
+    /// The queue positions of the reads that have timed out, by partition and offset.
     tickets: RefCell<BTreeMap<(PartitionId, i64), Ticket>>,
 }
 
 impl OversizedReads {
-    /// Waits for `bytes` to read the batch at `position`, a partition and an offset. Returns `None` if it gives up.
+    /// Waits for `bytes` to read the batch at `position`, a partition and an offset. Returns `None` on a timeout.
     pub(super) async fn acquire(
         &self,
         io: &Io,

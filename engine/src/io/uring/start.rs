@@ -17,7 +17,7 @@ use super::task::{self, CountedTask};
 use super::timers::Timers;
 use super::{Core, Queues, RandomNumbers, Tasks, UringIo};
 use crate::io::ring::{Ring, system};
-use crate::io::{Class, Io};
+use crate::io::{Class, Io, LocalFuture};
 
 /// Bytes of locked memory that each glommio executor allocates for its I/O buffers. The buffers are never used, because
 /// the broker uses glommio only to schedule tasks.
@@ -131,11 +131,22 @@ pub enum StartError {
 ///
 /// # Errors
 /// Fails if any core cannot be started. In that case `main` has not run on any core.
-pub fn run<F, Fut>(mut cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
+pub fn run<F, Fut>(cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
 where
     F: Fn(Io) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = ()> + 'static,
 {
+    run_boxed(cores, &|| {
+        let main = main.clone();
+        Box::new(move |io| Box::pin(main(io)))
+    })
+}
+
+/// Creates the main task of one core. The box keeps the executor and the reactor from being generic, so they are
+/// compiled once, with this crate's optimization level and not with the caller's.
+type CoreMain = Box<dyn FnOnce(Io) -> LocalFuture<'static, ()> + Send>;
+
+fn run_boxed(mut cores: Vec<CoreSpec>, new_main: &dyn Fn() -> CoreMain) -> Result<(), StartError> {
     check_cpus(&cores)?;
     let failed = |core| move |source| StartError::System { core, source };
     abort_on_panic();
@@ -156,8 +167,7 @@ where
         starts.push(start);
         let setup =
             CoreThreadArgs { index, spec, remote_waker: remote_wakers[index].clone(), report: report.clone(), started };
-        let main = main.clone();
-        threads.push(spawn(setup, main).map_err(failed(index))?);
+        threads.push(spawn(setup, new_main()).map_err(failed(index))?);
     }
     drop(report);
     let ready = reports.into_iter().take(threads.len()).collect::<Result<(), StartError>>();
@@ -207,11 +217,7 @@ struct CoreThreadArgs {
     started: mpsc::Receiver<()>,
 }
 
-fn spawn<F, Fut>(setup: CoreThreadArgs, main: F) -> io::Result<JoinHandle<()>>
-where
-    F: Fn(Io) -> Fut + Send + 'static,
-    Fut: Future<Output = ()> + 'static,
-{
+fn spawn(setup: CoreThreadArgs, main: CoreMain) -> io::Result<JoinHandle<()>> {
     let name = setup.spec.name.clone();
     let body = move || {
         ABORTS_ON_PANIC.set(true);
@@ -260,11 +266,7 @@ fn check_cpus(cores: &[CoreSpec]) -> Result<(), StartError> {
     }
 }
 
-fn core_thread<F, Fut>(setup: CoreThreadArgs, main: F)
-where
-    F: Fn(Io) -> Fut,
-    Fut: Future<Output = ()> + 'static,
-{
+fn core_thread(setup: CoreThreadArgs, main: CoreMain) {
     // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
     let create = || Ok((make_ring(setup.index, &setup.spec)?, make_executor(&setup)?));
     let prepared = pin(&setup).and_then(|()| LockedMemory::get().create_rings(create));
@@ -318,11 +320,7 @@ fn make_executor(setup: &CoreThreadArgs) -> Result<LocalExecutor, StartError> {
 
 /// The top-level task of each per-core thread. Sets up the thread's task queues and I/O, runs `main`, and then drops
 /// the remaining tasks.
-async fn run_core<F, Fut>(setup: CoreThreadArgs, ring: Ring, main: F)
-where
-    F: Fn(Io) -> Fut,
-    Fut: Future<Output = ()> + 'static,
-{
+async fn run_core(setup: CoreThreadArgs, ring: Ring, main: CoreMain) {
     let core = Rc::new(Core {
         index: setup.index,
         ring,

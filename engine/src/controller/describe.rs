@@ -12,7 +12,7 @@ use crate::metadata::configs::broker_configs::{
 };
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
-use crate::metadata::configs::{ConfigDef, ConfigType, Constraint, MAX_VALUE_BYTES, effective};
+use crate::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, effective};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::{ApiError, ErrorCode};
 
@@ -207,7 +207,7 @@ fn topic_entry(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &Br
         let source = ConfigSource::DynamicTopic;
         synonyms.push(ConfigSynonym { name: name.into(), value: Some(value.clone()), source });
     }
-    let names: Vec<_> = def.synonyms.iter().map(|synonym| synonym.name).collect();
+    let names: Vec<_> = def.synonyms().iter().map(|synonym| synonym.name).collect();
     push_broker_synonyms(&mut synonyms, &names, broker);
     entry(&def.config, Some(effective::resolve(def, own, broker)), synonyms, UpdateMode::Dynamic)
 }
@@ -264,8 +264,7 @@ fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
 /// Builds the DescribeConfigs entry for a broker config whose name is not among the built-in config names. It is either
 /// a config with a listener prefix or an unknown config. An unknown config is treated as sensitive.
 fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> ConfigEntry {
-    let unknown = ConfigDef::new("", ConfigType::Password, None, Constraint::Any);
-    let def = broker_configs::find_ignoring_listener(name).map_or(unknown, |def| def.config);
+    let def = broker_configs::find_ignoring_listener(name).map_or(ConfigDef::UNKNOWN, |def| def.config);
     let name: Cow<'static, str> = name.to_owned().into();
     let set = levels.filter_map(|level| {
         let value = Some(level.values.get(&*name)?.clone());

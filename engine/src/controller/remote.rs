@@ -12,8 +12,7 @@ use crate::limits::MAX_LOG_END_OFFSET;
 use crate::link::field::variants;
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::configs::effective::TopicConfig;
-use crate::metadata::configs::topic_configs::is_tiered;
+use crate::metadata::configs::topic_configs::{TopicConfig, is_tiered};
 use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
 use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
 use crate::metadata::{MetadataImage, MetadataRecord, features, is_internal};
@@ -310,35 +309,7 @@ pub(super) fn check_configs(
         return invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`.".into());
     }
     check_is_not_compacted(topic, &config)?;
-    let limits = [
-        ("bytes", config.local_retention_bytes, config.retention_bytes),
-        ("ms", config.local_retention_ms, config.retention_ms),
-    ];
-    for ((unit, local, total), lag) in limits.into_iter().zip([config.remote_copy_lag_bytes, config.remote_copy_lag_ms])
-    {
-        let local = if local == -2 { total } else { local };
-        if (0..lag).contains(&local) {
-            return invalid(format!(
-                "Invalid value {lag} for configuration remote.copy.lag.{unit}: Value must not exceed \
-                 local.retention.{unit} (effective value: {local})"
-            ));
-        }
-    }
-    for (unit, local, total) in limits.into_iter().filter(|(_, local, _)| *local != -2) {
-        if total >= 0 && (local == -1 || local > total) {
-            return invalid(format!(
-                "Invalid value {local} for configuration local.retention.{unit}: Value must not be unlimited or more than \
-                 retention.{unit}, which is {total}"
-            ));
-        }
-        if config.remote_copy_disable && local != total {
-            return invalid(format!(
-                "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` must \
-                 be set to the identical value because there will be no more logs copied to the remote storage."
-            ));
-        }
-    }
-    Ok(())
+    config.check_local_retention().or_else(invalid)
 }
 
 /// Returns the records that must accompany the change of a topic's configs to `after`. They empty the pointers if

@@ -10,7 +10,7 @@ use crate::metadata::acls::{
     AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
 use crate::metadata::brokers::{Broker, Voter};
-use crate::metadata::configs::effective::TopicConfig;
+use crate::metadata::configs::topic_configs::TopicConfig;
 use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;

@@ -33,7 +33,8 @@ use crate::log::journal::{Journal, JournalConfig, JournalStart, lock};
 use crate::log::recovery::checkpoint::{self, Checkpoint};
 use crate::log::recovery::{self, JournalScan, RecoveredJournal};
 use crate::log::{Log, PartitionId};
-use crate::metadata::configs::effective::{TopicConfig, TopicConfigResolver};
+use crate::metadata::configs::effective::TopicConfigResolver;
+use crate::metadata::configs::topic_configs::TopicConfig;
 use crate::protocol::Uuid;
 
 /// The shard's side of startup.

@@ -13,8 +13,7 @@ use super::validation::{Checked, require};
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::config::Retention;
 use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::configs::effective::TopicConfig;
-use crate::metadata::configs::topic_configs::{RETENTION_TIME, is_tiered};
+use crate::metadata::configs::topic_configs::{RETENTION_TIME, TopicConfig, is_tiered};
 use crate::metadata::remote::ObjectSummary;
 
 type Configs = BTreeMap<String, String>;

@@ -11,7 +11,7 @@ use crate::coordinator::CoordinatorKind;
 use crate::io::TIME_SLICE;
 use crate::log::PartitionId;
 use crate::log::partition::space::max_overhead_bytes;
-use crate::metadata::configs::effective::TopicConfig;
+use crate::metadata::configs::topic_configs::TopicConfig;
 use crate::metadata::operations::{Goal, Work};
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, is_internal};

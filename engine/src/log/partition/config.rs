@@ -1,5 +1,7 @@
 //! The topic configuration that a log applies: segment rolling, retention and compaction.
 
+use crate::metadata::configs::topic_configs::TopicConfig;
+
 /// The topic settings that control segment rolling, retention and compaction.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LogConfig {
@@ -29,6 +31,56 @@ pub(crate) struct TieringConfig {
     pub copy_lag: Retention,
     /// True if no more segments are uploaded (`remote.log.copy.disable`).
     pub is_copy_disabled: bool,
+}
+
+impl LogConfig {
+    /// Derives the log settings from a topic's configs.
+    pub(crate) fn new(config: &TopicConfig, is_internal: bool) -> LogConfig {
+        let retention = Retention {
+            ms: config.retention_ms,
+            bytes: config.retention_bytes,
+            by_record_time: config.retention_by_record_time,
+        };
+        let compaction = CompactionConfig {
+            min_dirty_ratio: config.min_cleanable_dirty_ratio,
+            min_lag_ms: config.min_compaction_lag_ms,
+            max_lag_ms: config.max_compaction_lag_ms,
+            delete_retention_ms: config.delete_retention_ms,
+        };
+        // Internal topics get neither compaction nor retention: their coordinators write snapshots and delete the older
+        // records themselves. A broker-wide retention limit would otherwise delete live group state.
+        let (is_compacted, allows_delete) = (config.compact && !is_internal, config.delete && !is_internal);
+        let local = |limit: i64, total: i64| if limit == -2 { total } else { limit };
+        let local_retention = Retention {
+            ms: local(config.local_retention_ms, retention.ms),
+            bytes: local(config.local_retention_bytes, retention.bytes),
+            ..retention
+        };
+        let lag = |limit: i64, local: i64| if limit == -1 { local } else { limit };
+        let lag_ms = lag(config.remote_copy_lag_ms, local_retention.ms);
+        let lag_bytes = if lag_ms == 0 { 0 } else { lag(config.remote_copy_lag_bytes, local_retention.bytes) };
+        let copy_lag = Retention { ms: lag_ms, bytes: lag_bytes, by_record_time: false };
+        // A broker's default cleanup policy can change after the topic was validated.
+        let is_compacted = is_compacted && !config.is_tiered;
+        LogConfig {
+            tiering: config.is_tiered.then_some(TieringConfig {
+                local_retention,
+                copy_lag,
+                is_copy_disabled: config.remote_copy_disable,
+            }),
+            segment_bytes: config.segment_bytes.max(1) as u64,
+            // Only sealed segments are compacted, so roll within `max.compaction.lag.ms`.
+            segment_ms: if is_compacted {
+                config.segment_ms.min(config.max_compaction_lag_ms)
+            } else {
+                config.segment_ms
+            },
+            segment_jitter_ms: config.segment_jitter_ms,
+            segment_index_bytes: config.segment_index_bytes.max(0) as usize,
+            retention: if allows_delete { retention } else { Retention::UNLIMITED },
+            compaction: is_compacted.then_some(compaction),
+        }
+    }
 }
 
 impl Default for LogConfig {
@@ -74,4 +126,17 @@ pub(crate) struct CompactionConfig {
     /// How long tombstones and transaction markers are kept after the first compaction pass that sees them
     /// (`delete.retention.ms`).
     pub delete_retention_ms: i64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_does_not_apply_to_internal_topics() {
+        let config = TopicConfig { retention_bytes: 1_000, retention_ms: 1_000, ..TopicConfig::default() };
+        assert!(config.delete, "the test needs cleanup.policy=delete, as on __share_group_state");
+        assert_eq!(LogConfig::new(&config, false).retention.bytes, 1_000);
+        assert_eq!(LogConfig::new(&config, true).retention, Retention::UNLIMITED);
+    }
 }

@@ -7,12 +7,15 @@
 //! (both stored in the metadata log), and static (given at startup). Topics inherit from these values unless they
 //! override them.
 
+mod table;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use super::topic_configs::{self, TOPIC_CONFIGS};
-use super::{ConfigDef, ConfigType as T, Constraint as V, list};
+pub(crate) use self::table::INTERNAL_CONFIGS;
+use super::topic_configs::{self, TOPIC_CONFIGS, TopicConfigDef};
+use super::{ConfigDef, ConfigType as T, list};
 use crate::version::Version;
 
 /// Whether, and at which scope, a broker config can be changed at runtime.
@@ -26,30 +29,9 @@ pub(crate) enum UpdateMode {
     PerBroker,
 }
 
-use UpdateMode::{Dynamic, Fixed, PerBroker};
-
 /// The only supported class for `authorizer.class.name`.
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 
-/// The only accepted value of `metric.reporters`.
-const JMX_REPORTER: &str = "org.apache.kafka.common.metrics.JmxReporter";
-/// The only accepted value of `replica.selector.class`.
-const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
-/// The only accepted value of `principal.builder.class`.
-const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
-
-/// The accepted values of `sasl.server.callback.handler.class`. Custom handlers are rejected, because they would
-/// validate credentials differently.
-const CALLBACK_HANDLERS: &[&str] = &[
-    "org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler",
-    "org.apache.kafka.common.security.plain.internals.PlainServerCallbackHandler",
-    "org.apache.kafka.common.security.scram.internals.ScramServerCallbackHandler",
-];
-/// The accepted values of `sasl.oauthbearer.jwt.validator.class`.
-const JWT_VALIDATORS: &[&str] = &[
-    "org.apache.kafka.common.security.oauthbearer.BrokerJwtValidator",
-    "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
-];
 /// The SASL mechanism prefixes used in per-listener config names.
 const MECHANISMS: [&str; 4] = ["plain.", "scram-sha-256.", "scram-sha-512.", "oauthbearer."];
 
@@ -65,368 +47,17 @@ pub(crate) struct BrokerConfigDef {
     pub update: UpdateMode,
 }
 
-const fn def(
-    name: &'static str,
-    kind: T,
-    default: Option<&'static str>,
-    valid: V,
-    update: UpdateMode,
-) -> BrokerConfigDef {
-    BrokerConfigDef { config: ConfigDef::new(name, kind, default, valid), update }
-}
-
-/// All broker configs, sorted by name.
-pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
-    def("advertised.listeners", T::String, None, V::Any, Fixed),
-    def("allow.everyone.if.no.acl.found", T::Boolean, Some("false"), V::Any, Fixed),
-    def("authorizer.class.name", T::String, Some(""), V::OneOf(&["", STANDARD_AUTHORIZER]), Fixed),
-    def("auto.create.topics.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("auto.leader.rebalance.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("background.threads", T::Int, Some("10"), V::AtLeast(1), Dynamic),
-    def("broker.heartbeat.interval.ms", T::Int, Some("300"), V::AtLeast(10), Fixed),
-    def("broker.id", T::Int, Some("-1"), V::Any, Fixed),
-    def("broker.rack", T::String, None, V::Any, Fixed),
-    def("broker.session.timeout.ms", T::Int, Some("2000"), V::AtLeast(100), Fixed),
-    def("compression.gzip.level", T::Int, Some("-1"), V::GzipLevel, Dynamic),
-    def("compression.lz4.level", T::Int, Some("9"), V::Between(1, 17), Dynamic),
-    def(
-        "compression.type",
-        T::String,
-        Some("producer"),
-        V::OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
-        Dynamic,
-    ),
-    def("compression.zstd.level", T::Int, Some("3"), V::Between(-131_072, 22), Dynamic),
-    def("connection.failed.authentication.delay.ms", T::Int, Some("100"), V::AtLeast(0), Fixed),
-    def("connections.max.idle.ms", T::Long, Some("600000"), V::Any, Fixed),
-    def("connections.max.reauth.ms", T::Long, Some("0"), V::AtLeast(0), Fixed),
-    def("controlled.shutdown.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("controller.quota.window.num", T::Int, Some("11"), V::AtLeast(1), Fixed),
-    def("controller.quota.window.size.seconds", T::Int, Some("1"), V::AtLeast(1), Fixed),
-    def("default.replication.factor", T::Int, Some("1"), V::AtLeast(1), Fixed),
-    def("delegation.token.expiry.time.ms", T::Long, Some("86400000"), V::AtLeast(1), Fixed),
-    def("delegation.token.max.lifetime.ms", T::Long, Some("604800000"), V::AtLeast(1), Fixed),
-    def("delegation.token.secret.key", T::Password, None, V::Any, Fixed),
-    def("delete.records.purgatory.purge.interval.requests", T::Int, Some("1"), V::Any, Fixed),
-    def("delete.topic.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("fetch.max.bytes", T::Int, Some("57671680"), V::AtLeast(1_024), Fixed),
-    def("fetch.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
-    def("group.consumer.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
-    def("group.consumer.assignors", T::List, Some("uniform,range"), V::OneOf(&["uniform", "range"]), Fixed),
-    def("group.consumer.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.consumer.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
-    def("group.consumer.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
-    def("group.consumer.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
-    def("group.consumer.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
-    def(
-        "group.consumer.migration.policy",
-        T::String,
-        Some("bidirectional"),
-        V::OneOfAnyCase(&["DISABLED", "DOWNGRADE", "UPGRADE", "BIDIRECTIONAL"]),
-        Fixed,
-    ),
-    def("group.consumer.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    def("group.consumer.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.consumer.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("group.consumer.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("group.coordinator.append.linger.ms", T::Int, Some("5"), V::AtLeast(-1), Fixed),
-    def(
-        "group.coordinator.rebalance.protocols",
-        T::List,
-        Some("classic,consumer,streams"),
-        V::OneOf(&["consumer", "classic", "share", "streams"]),
-        Fixed,
-    ),
-    def("group.coordinator.threads", T::Int, Some("4"), V::AtLeast(1), Fixed),
-    def("group.initial.rebalance.delay.ms", T::Int, Some("3000"), V::Any, Fixed),
-    def("group.max.session.timeout.ms", T::Int, Some("1800000"), V::Any, Fixed),
-    def("group.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
-    def("group.min.session.timeout.ms", T::Int, Some("6000"), V::Any, Fixed),
-    def("group.share.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
-    def("group.share.assignors", T::List, Some("simple"), V::OneOf(&["simple"]), Fixed),
-    def("group.share.delivery.count.limit", T::Int, Some("5"), V::Between(2, 10), Fixed),
-    def("group.share.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.share.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
-    def("group.share.max.delivery.count.limit", T::Int, Some("10"), V::Between(5, 25), Fixed),
-    def("group.share.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
-    def("group.share.max.partition.max.record.locks", T::Int, Some("4000"), V::Between(2_000, 10_000), Fixed),
-    def("group.share.max.record.lock.duration.ms", T::Int, Some("60000"), V::Between(30_000, 3_600_000), Fixed),
-    def("group.share.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
-    def("group.share.max.share.sessions", T::Int, Some("2000"), V::AtLeast(1), Fixed),
-    def("group.share.max.size", T::Int, Some("200"), V::Between(1, 1_000), Fixed),
-    def("group.share.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    def("group.share.min.delivery.count.limit", T::Int, Some("2"), V::Between(2, 5), Fixed),
-    def("group.share.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.share.min.partition.max.record.locks", T::Int, Some("100"), V::Between(100, 2_000), Fixed),
-    def("group.share.min.record.lock.duration.ms", T::Int, Some("15000"), V::Between(1_000, 30_000), Fixed),
-    def("group.share.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("group.share.partition.max.record.locks", T::Int, Some("2000"), V::Between(100, 10_000), Fixed),
-    def("group.share.record.lock.duration.ms", T::Int, Some("30000"), V::Between(1_000, 3_600_000), Fixed),
-    def("group.share.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("group.streams.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
-    def("group.streams.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.streams.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
-    def("group.streams.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
-    def("group.streams.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
-    def("group.streams.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
-    def("group.streams.max.standby.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
-    def("group.streams.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    def("group.streams.min.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("group.streams.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    def("group.streams.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    def("leader.imbalance.check.interval.seconds", T::Long, Some("300"), V::AtLeast(1), Fixed),
-    def(
-        "listener.security.protocol.map",
-        T::String,
-        Some("SASL_SSL:SASL_SSL,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT"),
-        V::ProtocolMap,
-        PerBroker,
-    ),
-    def("listeners", T::String, Some("PLAINTEXT://:9092"), V::Any, Fixed),
-    def("log.cleaner.backoff.ms", T::Long, Some("15000"), V::AtLeast(0), Dynamic),
-    def("log.cleaner.dedupe.buffer.size", T::Long, Some("134217728"), V::Any, Dynamic),
-    def("log.cleaner.delete.retention.ms", T::Long, Some("86400000"), V::AtLeast(0), Dynamic),
-    def("log.cleaner.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("log.cleaner.io.buffer.load.factor", T::Double, Some("0.9"), V::Any, Dynamic),
-    def("log.cleaner.io.buffer.size", T::Int, Some("524288"), V::AtLeast(0), Dynamic),
-    def("log.cleaner.io.max.bytes.per.second", T::Double, Some("1.7976931348623157E308"), V::Any, Dynamic),
-    def("log.cleaner.max.compaction.lag.ms", T::Long, Some("9223372036854775807"), V::AtLeast(1), Dynamic),
-    def("log.cleaner.min.cleanable.ratio", T::Double, Some("0.5"), V::Ratio, Dynamic),
-    def("log.cleaner.min.compaction.lag.ms", T::Long, Some("0"), V::AtLeast(0), Dynamic),
-    def("log.cleaner.threads", T::Int, Some("1"), V::AtLeast(0), Dynamic),
-    def("log.cleanup.policy", T::List, Some("delete"), V::OneOf(&["compact", "delete"]), Dynamic),
-    def("log.dir", T::String, None, V::Any, Fixed),
-    def("log.dirs", T::String, None, V::Any, Fixed),
-    def("log.flush.interval.messages", T::Long, Some("9223372036854775807"), V::AtLeast(1), Dynamic),
-    def("log.flush.interval.ms", T::Long, None, V::Any, Dynamic),
-    def("log.flush.scheduler.interval.ms", T::Long, Some("9223372036854775807"), V::Any, Fixed),
-    def("log.index.interval.bytes", T::Int, Some("4096"), V::AtLeast(0), Dynamic),
-    def("log.index.size.max.bytes", T::Int, Some("10485760"), V::AtLeast(4), Dynamic),
-    def("log.local.retention.bytes", T::Long, Some("-2"), V::AtLeast(-2), Dynamic),
-    def("log.local.retention.ms", T::Long, Some("-2"), V::AtLeast(-2), Dynamic),
-    def("log.message.timestamp.after.max.ms", T::Long, Some("3600000"), V::AtLeast(0), Dynamic),
-    def("log.message.timestamp.before.max.ms", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
-    def(
-        "log.message.timestamp.type",
-        T::String,
-        Some("CreateTime"),
-        V::OneOf(&["CreateTime", "LogAppendTime"]),
-        Dynamic,
-    ),
-    def("log.preallocate", T::Boolean, Some("false"), V::Any, Dynamic),
-    def("log.remote.copy.lag.bytes", T::Long, Some("-1"), V::AtLeast(-1), Dynamic),
-    def("log.remote.copy.lag.ms", T::Long, Some("0"), V::AtLeast(-1), Dynamic),
-    def("log.retention.bytes", T::Long, Some("-1"), V::Any, Dynamic),
-    def("log.retention.check.interval.ms", T::Long, Some("300000"), V::AtLeast(1), Fixed),
-    def("log.retention.hours", T::Int, Some("168"), V::Any, Fixed),
-    def("log.retention.minutes", T::Int, None, V::Any, Fixed),
-    def("log.retention.ms", T::Long, None, V::Any, Dynamic),
-    def("log.roll.hours", T::Int, Some("168"), V::AtLeast(1), Fixed),
-    def("log.roll.jitter.hours", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    def("log.roll.jitter.ms", T::Long, None, V::Any, Dynamic),
-    def("log.roll.ms", T::Long, None, V::Any, Dynamic),
-    def("log.segment.bytes", T::Int, Some("1073741824"), V::AtLeast(1_048_576), Dynamic),
-    def("log.segment.delete.delay.ms", T::Long, Some("60000"), V::AtLeast(0), Dynamic),
-    def("max.connection.creation.rate", T::Int, Some("2147483647"), V::AtLeast(1), Dynamic),
-    def("max.connections", T::Int, Some("2147483647"), V::AtLeast(1), Dynamic),
-    def("max.connections.per.ip", T::Int, Some("2147483647"), V::AtLeast(0), Dynamic),
-    def("max.connections.per.ip.overrides", T::String, Some(""), V::Any, Dynamic),
-    def("max.decompressed.message.bytes", T::Int, Some("2147483639"), V::Between(1, 2_147_483_639), Dynamic),
-    def("max.incremental.fetch.session.cache.slots", T::Int, Some("1000"), V::AtLeast(0), Fixed),
-    def("max.request.partition.size.limit", T::Int, Some("2000"), V::AtLeast(1), Fixed),
-    def("message.max.bytes", T::Int, Some("1048588"), V::AtLeast(0), Dynamic),
-    def("metric.reporters", T::List, Some(JMX_REPORTER), V::OneOf(&[JMX_REPORTER]), Dynamic),
-    def("min.insync.replicas", T::Int, Some("1"), V::AtLeast(1), Dynamic),
-    def("node.id", T::Int, None, V::AtLeast(0), Fixed),
-    def("num.io.threads", T::Int, Some("8"), V::AtLeast(1), Dynamic),
-    def("num.network.threads", T::Int, Some("3"), V::AtLeast(1), Dynamic),
-    def("num.partitions", T::Int, Some("1"), V::AtLeast(1), Fixed),
-    def("num.recovery.threads.per.data.dir", T::Int, Some("2"), V::AtLeast(1), Dynamic),
-    def("num.replica.fetchers", T::Int, Some("1"), V::Any, Dynamic),
-    def("offset.metadata.max.bytes", T::Int, Some("4096"), V::Any, Fixed),
-    def("offsets.commit.timeout.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("offsets.load.buffer.size", T::Int, Some("5242880"), V::AtLeast(1), Fixed),
-    def("offsets.retention.check.interval.ms", T::Long, Some("600000"), V::AtLeast(1), Fixed),
-    def("offsets.retention.minutes", T::Int, Some("10080"), V::AtLeast(1), Fixed),
-    def("offsets.topic.compression.codec", T::Int, Some("0"), V::Between(0, 4), Fixed),
-    def("offsets.topic.num.partitions", T::Int, Some("50"), V::AtLeast(1), Fixed),
-    def("offsets.topic.replication.factor", T::Short, Some("3"), V::AtLeast(1), Fixed),
-    def("offsets.topic.segment.bytes", T::Int, Some("104857600"), V::AtLeast(1), Fixed),
-    def("principal.builder.class", T::Class, Some(PRINCIPAL_BUILDER), V::OneOf(&[PRINCIPAL_BUILDER]), PerBroker),
-    def("process.roles", T::List, None, V::OneOf(&["broker", "controller"]), Fixed),
-    def("producer.id.expiration.ms", T::Int, Some("86400000"), V::AtLeast(1), Dynamic),
-    def("producer.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
-    def("queued.max.requests", T::Int, Some("500"), V::AtLeast(1), Fixed),
-    def("quota.window.num", T::Int, Some("11"), V::AtLeast(1), Fixed),
-    def("quota.window.size.seconds", T::Int, Some("1"), V::AtLeast(1), Fixed),
-    def("remote.fetch.max.wait.ms", T::Int, Some("500"), V::AtLeast(1), Dynamic),
-    def("remote.list.offsets.request.timeout.ms", T::Long, Some("30000"), V::AtLeast(1), Dynamic),
-    def("remote.log.index.file.cache.total.size.bytes", T::Long, Some("1073741824"), V::AtLeast(1), Dynamic),
-    def("remote.log.manager.copier.thread.pool.size", T::Int, Some("10"), V::AtLeast(1), Dynamic),
-    def("remote.log.manager.copy.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(1), Dynamic),
-    def("remote.log.manager.expiration.thread.pool.size", T::Int, Some("10"), V::AtLeast(1), Dynamic),
-    def("remote.log.manager.fetch.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(1), Dynamic),
-    def("remote.log.manager.task.interval.ms", T::Long, Some("30000"), V::AtLeast(1), Fixed),
-    def("remote.log.reader.threads", T::Int, Some("10"), V::AtLeast(1), Dynamic),
-    def("remote.log.storage.system.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("replica.fetch.backoff.ms", T::Int, Some("1000"), V::AtLeast(0), Fixed),
-    def("replica.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(0), Fixed),
-    def("replica.fetch.min.bytes", T::Int, Some("1"), V::Any, Fixed),
-    def("replica.fetch.response.max.bytes", T::Int, Some("10485760"), V::AtLeast(0), Fixed),
-    def("replica.fetch.wait.max.ms", T::Int, Some("500"), V::Any, Fixed),
-    def("replica.high.watermark.checkpoint.interval.ms", T::Long, Some("5000"), V::Any, Fixed),
-    def("replica.lag.time.max.ms", T::Long, Some("30000"), V::Any, Fixed),
-    def("replica.selector.class", T::String, None, V::OneOf(&[RACK_AWARE_SELECTOR]), Fixed),
-    def("replica.socket.receive.buffer.bytes", T::Int, Some("65536"), V::Any, Fixed),
-    def("replica.socket.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
-    def("request.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
-    def("sasl.enabled.mechanisms", T::List, Some("SCRAM-SHA-256,SCRAM-SHA-512"), V::Any, PerBroker),
-    def("sasl.jaas.config", T::Password, None, V::Any, Fixed),
-    def("sasl.kerberos.kinit.cmd", T::String, Some("/usr/bin/kinit"), V::Any, PerBroker),
-    def("sasl.kerberos.min.time.before.relogin", T::Long, Some("60000"), V::Any, PerBroker),
-    def("sasl.kerberos.principal.to.local.rules", T::List, Some("DEFAULT"), V::Any, PerBroker),
-    def("sasl.kerberos.service.name", T::String, None, V::Any, PerBroker),
-    def("sasl.kerberos.ticket.renew.jitter", T::Double, Some("0.05"), V::Any, PerBroker),
-    def("sasl.kerberos.ticket.renew.window.factor", T::Double, Some("0.8"), V::Any, PerBroker),
-    def("sasl.login.refresh.buffer.seconds", T::Short, Some("300"), V::Between(0, 3_600), PerBroker),
-    def("sasl.login.refresh.min.period.seconds", T::Short, Some("60"), V::Between(0, 900), PerBroker),
-    def("sasl.login.refresh.window.factor", T::Double, Some("0.8"), V::Any, PerBroker),
-    def("sasl.login.refresh.window.jitter", T::Double, Some("0.05"), V::Any, PerBroker),
-    def("sasl.mechanism.inter.broker.protocol", T::String, Some("GSSAPI"), V::Any, PerBroker),
-    def("sasl.oauthbearer.allow.unverified.audience", T::Boolean, Some("false"), V::Any, Fixed),
-    def("sasl.oauthbearer.allow.unverified.issuer", T::Boolean, Some("false"), V::Any, Fixed),
-    def("sasl.oauthbearer.clock.skew.seconds", T::Int, Some("30"), V::AtLeast(0), Fixed),
-    def("sasl.oauthbearer.expected.audience", T::List, None, V::Any, Fixed),
-    def("sasl.oauthbearer.expected.issuer", T::String, None, V::Any, Fixed),
-    def("sasl.oauthbearer.jwks.endpoint.refresh.ms", T::Long, Some("3600000"), V::AtLeast(1), Fixed),
-    def("sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms", T::Long, Some("10000"), V::AtLeast(1), Fixed),
-    def("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", T::Long, Some("100"), V::AtLeast(1), Fixed),
-    def("sasl.oauthbearer.jwks.endpoint.url", T::String, None, V::Any, Fixed),
-    def("sasl.oauthbearer.jwt.validator.class", T::Class, None, V::OneOf(JWT_VALIDATORS), Fixed),
-    def("sasl.oauthbearer.scope.claim.name", T::String, Some("scope"), V::Any, Fixed),
-    def("sasl.oauthbearer.sub.claim.name", T::String, Some("sub"), V::Any, Fixed),
-    def("sasl.server.callback.handler.class", T::Class, None, V::OneOf(CALLBACK_HANDLERS), Fixed),
-    def("sasl.server.max.receive.size", T::Int, Some("524288"), V::AtLeast(1), Fixed),
-    def("share.coordinator.append.linger.ms", T::Int, Some("5"), V::AtLeast(-1), Fixed),
-    def("share.coordinator.load.buffer.size", T::Int, Some("5242880"), V::AtLeast(1), Fixed),
-    def("share.coordinator.snapshot.update.records.per.snapshot", T::Int, Some("500"), V::AtLeast(0), Fixed),
-    def("share.coordinator.state.topic.compression.codec", T::Int, Some("0"), V::Between(0, 4), Fixed),
-    def("share.coordinator.state.topic.min.isr", T::Short, Some("2"), V::AtLeast(1), Fixed),
-    def("share.coordinator.state.topic.num.partitions", T::Int, Some("50"), V::AtLeast(1), Fixed),
-    def("share.coordinator.state.topic.replication.factor", T::Short, Some("3"), V::AtLeast(1), Fixed),
-    def("share.coordinator.state.topic.segment.bytes", T::Int, Some("104857600"), V::AtLeast(1), Fixed),
-    def("share.coordinator.threads", T::Int, Some("1"), V::AtLeast(1), Fixed),
-    def("share.coordinator.write.timeout.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
-    def("share.fetch.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
-    def("socket.connection.setup.timeout.ms", T::Long, Some("10000"), V::AtLeast(1), Fixed),
-    def("socket.listen.backlog.size", T::Int, Some("50"), V::AtLeast(1), Fixed),
-    def("socket.receive.buffer.bytes", T::Int, Some("102400"), V::Any, Fixed),
-    def("socket.request.max.bytes", T::Int, Some("104857600"), V::AtLeast(1), Fixed),
-    def("socket.send.buffer.bytes", T::Int, Some("102400"), V::Any, Fixed),
-    def("ssl.allow.dn.changes", T::Boolean, Some("false"), V::Any, Fixed),
-    def("ssl.allow.san.changes", T::Boolean, Some("false"), V::Any, Fixed),
-    def("ssl.cipher.suites", T::List, Some(""), V::Any, PerBroker),
-    def("ssl.client.auth", T::String, Some("none"), V::OneOf(&["required", "requested", "none"]), PerBroker),
-    def("ssl.enabled.protocols", T::List, Some("TLSv1.2,TLSv1.3"), V::Any, PerBroker),
-    def("ssl.endpoint.identification.algorithm", T::String, Some("https"), V::Any, PerBroker),
-    def("ssl.key.password", T::Password, None, V::Any, PerBroker),
-    def("ssl.keymanager.algorithm", T::String, Some("SunX509"), V::Any, PerBroker),
-    def("ssl.keystore.certificate.chain", T::Password, None, V::Any, PerBroker),
-    def("ssl.keystore.key", T::Password, None, V::Any, PerBroker),
-    def("ssl.keystore.location", T::String, None, V::Any, PerBroker),
-    def("ssl.keystore.password", T::Password, None, V::Any, PerBroker),
-    def("ssl.keystore.type", T::String, Some("PEM"), V::Any, PerBroker),
-    def("ssl.principal.mapping.rules", T::String, Some("DEFAULT"), V::Any, Fixed),
-    def("ssl.protocol", T::String, Some("TLSv1.3"), V::Any, PerBroker),
-    def("ssl.provider", T::String, None, V::Any, PerBroker),
-    def("ssl.secure.random.implementation", T::String, None, V::Any, PerBroker),
-    def("ssl.trustmanager.algorithm", T::String, Some("PKIX"), V::Any, PerBroker),
-    def("ssl.truststore.certificates", T::Password, None, V::Any, PerBroker),
-    def("ssl.truststore.location", T::String, None, V::Any, PerBroker),
-    def("ssl.truststore.password", T::Password, None, V::Any, PerBroker),
-    def("ssl.truststore.type", T::String, Some("PEM"), V::Any, PerBroker),
-    def("super.users", T::String, Some(""), V::Any, Fixed),
-    def("transaction.abort.timed.out.transaction.cleanup.interval.ms", T::Int, Some("10000"), V::AtLeast(1), Fixed),
-    def("transaction.max.timeout.ms", T::Int, Some("900000"), V::AtLeast(1), Fixed),
-    def("transaction.partition.verification.enable", T::Boolean, Some("true"), V::Any, Dynamic),
-    def("transaction.remove.expired.transaction.cleanup.interval.ms", T::Int, Some("3600000"), V::AtLeast(1), Fixed),
-    def("transaction.state.log.load.buffer.size", T::Int, Some("5242880"), V::AtLeast(1), Fixed),
-    def("transaction.state.log.min.isr", T::Int, Some("2"), V::AtLeast(1), Fixed),
-    def("transaction.state.log.num.partitions", T::Int, Some("50"), V::AtLeast(1), Fixed),
-    def("transaction.state.log.replication.factor", T::Short, Some("3"), V::AtLeast(1), Fixed),
-    def("transaction.state.log.segment.bytes", T::Int, Some("104857600"), V::AtLeast(1), Fixed),
-    def("transaction.two.phase.commit.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("transactional.id.expiration.ms", T::Int, Some("604800000"), V::AtLeast(1), Fixed),
-    def("unclean.leader.election.enable", T::Boolean, Some("false"), V::Any, Dynamic),
-];
+/// All broker configs except [`INTERNAL_CONFIGS`], sorted by name. Includes those that a topic config defines.
+pub(crate) static BROKER_CONFIGS: LazyLock<Vec<BrokerConfigDef>> = LazyLock::new(|| {
+    let topic_defaults = TOPIC_CONFIGS.iter().filter_map(TopicConfigDef::broker_default);
+    let topic_defaults = topic_defaults.map(|config| BrokerConfigDef { config, update: UpdateMode::Dynamic });
+    let mut configs: Vec<_> = table::CONFIGS.iter().copied().chain(topic_defaults).collect();
+    configs.sort_by_key(|def| def.config.name);
+    configs
+});
 
 /// The static config that makes a node act like a build whose newest [`Version`] is the config's value.
 pub const MAX_VERSION: &str = "corelog.version.max";
-
-/// Kafka's internal configs, its newer configs for features that Corelog does not have, and Corelog's own, sorted by
-/// name. DescribeConfigs lists them only when they are set.
-pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
-    def("auto.balancer.enable", T::Boolean, Some("false"), V::Any, Dynamic),
-    def("balancer.throttled.rate", T::Long, Some("104857600"), V::AtLeast(0), Dynamic),
-    def("controller.auto.replace.disk", T::Boolean, Some("false"), V::Any, Fixed),
-    def("controller.performance.always.log.threshold.ms", T::Long, Some("2000"), V::AtLeast(0), Fixed),
-    def("controller.performance.sample.period.ms", T::Long, Some("60000"), V::AtLeast(100), Fixed),
-    def("controller.quorum.auto.join.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("controller.quorum.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
-    def("controller.quorum.fetch.snapshot.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
-    def("cordoned.log.dirs", T::List, Some(""), V::Any, Fixed),
-    def(MAX_VERSION, T::Int, None, V::AtLeast(1), Fixed),
-    def("errors.deadletterqueue.auto.create.topics.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("errors.deadletterqueue.topic.name.prefix", T::String, Some("dlq."), V::Any, Fixed),
-    def("follower.fetch.last.tiered.offset.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
-    def("group.consumer.assignor.offload.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("group.consumer.regex.refresh.interval.ms", T::Int, Some("600000"), V::AtLeast(10_000), Fixed),
-    def("group.coordinator.background.threads", T::Int, Some("2"), V::AtLeast(1), Fixed),
-    def("group.coordinator.cached.buffer.max.bytes", T::Int, Some("1048588"), V::AtLeast(524_288), Fixed),
-    def("group.share.assignor.offload.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("group.share.dlq.manager.class.name", T::String, None, V::Any, Fixed),
-    def("group.share.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("group.share.initialize.retry.interval.ms", T::Int, Some("30000"), V::AtLeast(1), Fixed),
-    def("group.share.persister.class.name", T::String, None, V::Any, Fixed),
-    def("group.streams.acceptable.recovery.lag", T::Long, Some("10000"), V::AtLeast(0), Fixed),
-    def("group.streams.assignor.offload.enable", T::Boolean, Some("true"), V::Any, Fixed),
-    def("group.streams.assignors", T::List, Some("sticky"), V::Any, Fixed),
-    def("group.streams.initial.rebalance.delay.ms", T::Int, Some("3000"), V::AtLeast(0), Fixed),
-    def("group.streams.max.warmup.replicas", T::Int, Some("20"), V::AtLeast(0), Fixed),
-    def("group.streams.min.task.offset.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
-    def("group.streams.num.warmup.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
-    def("group.streams.rack.aware.assignment.tags", T::List, Some(""), V::Any, Fixed),
-    def("group.streams.task.offset.interval.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
-    def("group.streams.topology.description.plugin.class", T::Class, None, V::Any, Fixed),
-    def("internal.metadata.delete.delay.millis", T::Long, Some("60000"), V::Any, Fixed),
-    def("internal.metadata.log.segment.bytes", T::Int, None, V::Any, Fixed),
-    def("internal.metadata.max.batch.size.in.bytes", T::Int, Some("8388608"), V::Any, Fixed),
-    def("internal.metadata.max.fetch.size.in.bytes", T::Int, Some("8388608"), V::Any, Fixed),
-    def("internal.topic.min.retention.ms", T::Int, Some("120000"), V::AtLeast(0), Dynamic),
-    def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
-    def("log.initial.task.delay.ms", T::Long, None, V::AtLeast(0), Fixed),
-    def("log.scrub.interval.ms", T::Long, Some("604800000"), V::AtLeast(-1), Dynamic),
-    def("metrics.kafka.exporter.enable", T::Boolean, Some("false"), V::Any, Dynamic),
-    def("metrics.max.series", T::Int, Some("2000"), V::AtLeast(0), Dynamic),
-    def("metrics.partitions.enable", T::Boolean, Some("false"), V::Any, Dynamic),
-    def("producer.id.expiration.check.interval.ms", T::Int, Some("600000"), V::AtLeast(1), Fixed),
-    def("remote.backup.interval.ms", T::Long, Some("300000"), V::AtLeast(100), Fixed),
-    def("remote.log.index.file.cache.ttl.ms", T::Long, Some("900000"), V::AtLeast(-1), Fixed),
-    def("remote.log.manager.follower.thread.pool.size", T::Int, Some("2"), V::AtLeast(1), Fixed),
-    def("remote.log.manager.task.retry.backoff.max.ms", T::Long, Some("30000"), V::AtLeast(1), Fixed),
-    def("remote.log.manager.task.retry.backoff.ms", T::Long, Some("500"), V::AtLeast(1), Fixed),
-    def("remote.log.manager.task.retry.jitter", T::Double, Some("0.2"), V::Ratio, Fixed),
-    def("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
-    def("server.max.startup.time.ms", T::Long, None, V::AtLeast(0), Fixed),
-    def("share.coordinator.cached.buffer.max.bytes", T::Int, Some("1048588"), V::AtLeast(524_288), Fixed),
-    def("share.coordinator.cold.partition.snapshot.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
-    def("share.coordinator.state.topic.prune.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
-    def("unclean.leader.election.interval.ms", T::Long, Some("300000"), V::AtLeast(1), Fixed),
-    def("unstable.api.versions.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("unstable.feature.versions.enable", T::Boolean, Some("false"), V::Any, Fixed),
-];
 
 /// Looks up a broker config by its exact name.
 pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
@@ -434,7 +65,7 @@ pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
         let index = table.binary_search_by(|def| def.config.name.cmp(name)).ok()?;
         Some(&table[index])
     };
-    find_in(BROKER_CONFIGS).or_else(|| find_in(INTERNAL_CONFIGS))
+    find_in(&BROKER_CONFIGS).or_else(|| find_in(INTERNAL_CONFIGS))
 }
 
 /// Returns the `<config>` part of `listener.name.<listener>.[<mechanism>.]<config>`, or `None` if the name has no
@@ -477,9 +108,9 @@ pub(crate) fn find_ignoring_listener(name: &str) -> Option<&'static BrokerConfig
 /// Returns `name` followed by the configs that set the same value in coarser units, in order of precedence. For
 /// example, `log.roll.ms` is followed by `log.roll.hours`.
 pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
-    let family = TOPIC_CONFIGS.iter().find(|def| def.synonyms.iter().any(|synonym| synonym.name == name));
+    let family = TOPIC_CONFIGS.iter().find(|def| def.synonyms().iter().any(|synonym| synonym.name == name));
     match family {
-        Some(def) => def.synonyms.iter().map(|synonym| synonym.name).skip_while(|other| *other != name).collect(),
+        Some(def) => def.synonyms().iter().map(|synonym| synonym.name).skip_while(|other| *other != name).collect(),
         None => vec![name],
     }
 }
@@ -636,7 +267,7 @@ pub(crate) fn check_dynamic(values: &BTreeMap<String, String>) -> Result<(), Str
 
 fn check_as_topic_config(name: &str, value: &str) -> Result<(), String> {
     for def in TOPIC_CONFIGS {
-        if let Some(synonym) = def.synonyms.iter().find(|synonym| synonym.name == name) {
+        if let Some(synonym) = def.synonyms().iter().find(|synonym| synonym.name == name) {
             let setting = BTreeMap::from([(def.config.name.to_owned(), synonym.scale(value))]);
             topic_configs::check(&setting).map_err(|reason| format!("{name} cannot be {value}: {reason}"))?;
         }
@@ -829,7 +460,7 @@ mod tests {
 
     #[test]
     fn the_table_is_sorted_and_its_defaults_are_valid() {
-        for table in [BROKER_CONFIGS, INTERNAL_CONFIGS] {
+        for table in [&BROKER_CONFIGS[..], table::CONFIGS, INTERNAL_CONFIGS] {
             assert!(table.is_sorted_by(|a, b| a.config.name < b.config.name));
         }
         for def in BROKER_CONFIGS.iter().chain(INTERNAL_CONFIGS) {

@@ -5,74 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::broker_configs::BrokerValues;
-use super::list;
-use super::topic_configs::{self, TopicConfigDef};
-use crate::record::Codec;
-
-/// A topic's effective configs, parsed into typed values. Sizes are in bytes and times in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct TopicConfig {
-    /// Whether old segments are deleted (`cleanup.policy`).
-    pub delete: bool,
-    /// Whether the log is compacted (`cleanup.policy`).
-    pub compact: bool,
-    /// The codec that batches are recompressed with; `None` keeps the producer's codec (`compression.type`).
-    pub compression: Option<Codec>,
-    /// `compression.gzip.level`: 1 to 9, or −1 for the codec's own default.
-    pub compression_gzip_level: i32,
-    /// `compression.lz4.level`: 1 to 17.
-    pub compression_lz4_level: i32,
-    /// `compression.zstd.level`: −131072 to 22.
-    pub compression_zstd_level: i32,
-    /// Whether the broker sets batch timestamps (`message.timestamp.type` is LogAppendTime).
-    pub log_append_time: bool,
-    /// How far a record's timestamp may be in the past; `i64::MAX` for no limit.
-    pub message_timestamp_before_max_ms: i64,
-    /// How far a record's timestamp may be in the future.
-    pub message_timestamp_after_max_ms: i64,
-    /// The maximum size of a record batch, including its header.
-    pub max_message_bytes: i32,
-    /// The maximum size of one record of a compressed batch after decompression.
-    pub max_decompressed_message_bytes: i32,
-    /// The size at which a segment is rolled.
-    pub segment_bytes: i32,
-    /// The index size at which a segment is rolled.
-    pub segment_index_bytes: i32,
-    /// The age at which a segment is rolled.
-    pub segment_ms: i64,
-    /// The maximum random jitter subtracted from `segment_ms` for each segment.
-    pub segment_jitter_ms: i64,
-    /// How long records are retained; −1 for no limit.
-    pub retention_ms: i64,
-    /// The bytes retained per partition; negative for no limit.
-    pub retention_bytes: i64,
-    /// Whether retention uses record timestamps rather than the time of receipt (`retention.time` is `record`).
-    pub retention_by_record_time: bool,
-    /// How long tombstones and transaction markers are retained after they are first compacted.
-    pub delete_retention_ms: i64,
-    /// The minimum age of a record before it can be compacted.
-    pub min_compaction_lag_ms: i64,
-    /// The maximum time that a record stays uncompacted.
-    pub max_compaction_lag_ms: i64,
-    /// The fraction of a log, from 0 to 1, that must be uncompacted before compaction runs.
-    pub min_cleanable_dirty_ratio: f64,
-    /// Whether produce requests are acknowledged before the flush (`durability` is `relaxed`).
-    pub durability_relaxed: bool,
-    /// `remote.storage.enable`.
-    pub is_tiered: bool,
-    /// `remote.log.copy.disable`.
-    pub remote_copy_disable: bool,
-    /// `remote.log.delete.on.disable`.
-    pub remote_delete_on_disable: bool,
-    /// `local.retention.ms`; -2 means `retention_ms`.
-    pub local_retention_ms: i64,
-    /// `local.retention.bytes`; -2 means `retention_bytes`.
-    pub local_retention_bytes: i64,
-    /// `remote.copy.lag.ms`; -1 means the local retention time.
-    pub remote_copy_lag_ms: i64,
-    /// `remote.copy.lag.bytes`; -1 means the local retention size.
-    pub remote_copy_lag_bytes: i64,
-}
+use super::topic_configs::{self, TopicConfig, TopicConfigDef};
 
 impl TopicConfig {
     /// Resolves the effective configs from the topic's `own` overrides, the broker's values and the defaults.
@@ -80,47 +13,16 @@ impl TopicConfig {
     /// # Panics
     /// If a value does not parse. Values are validated before they become records.
     pub(crate) fn resolve(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> TopicConfig {
-        let values = Values { own, broker };
-        let policy = values.text("cleanup.policy");
-        let compression = codec(values.text("compression.type").trim());
+        let mut config = TopicConfig::parse(&|name| {
+            let def = topic_configs::find(name).expect("a field of TopicConfig names a config of the table");
+            resolve(def, own, broker).trim().to_owned()
+        });
         // A few kilobytes can decompress to gigabytes, so cap the size of a recompressed batch at the maximum request
         // size.
-        let max_bytes = compression.map_or(i32::MAX, |_| broker.number("socket.request.max.bytes") as i32);
-        TopicConfig {
-            delete: list(&policy).any(|element| element == "delete"),
-            compact: list(&policy).any(|element| element == "compact"),
-            compression,
-            compression_gzip_level: values.int("compression.gzip.level"),
-            compression_lz4_level: values.int("compression.lz4.level"),
-            compression_zstd_level: values.int("compression.zstd.level"),
-            log_append_time: values.text("message.timestamp.type").trim() == "LogAppendTime",
-            message_timestamp_before_max_ms: values.long("message.timestamp.before.max.ms"),
-            message_timestamp_after_max_ms: values.long("message.timestamp.after.max.ms"),
-            max_message_bytes: values.int("max.message.bytes").min(max_bytes),
-            max_decompressed_message_bytes: values.int("max.decompressed.message.bytes"),
-            segment_bytes: match values.int("internal.segment.bytes") {
-                ..=0 => values.int("segment.bytes"),
-                bytes => bytes,
-            },
-            segment_index_bytes: values.int("segment.index.bytes"),
-            segment_ms: values.long("segment.ms"),
-            segment_jitter_ms: values.long("segment.jitter.ms"),
-            retention_ms: values.long("retention.ms"),
-            retention_bytes: values.long("retention.bytes"),
-            retention_by_record_time: values.text(topic_configs::RETENTION_TIME).trim() == "record",
-            delete_retention_ms: values.long("delete.retention.ms"),
-            min_compaction_lag_ms: values.long("min.compaction.lag.ms"),
-            max_compaction_lag_ms: values.long("max.compaction.lag.ms"),
-            min_cleanable_dirty_ratio: values.double("min.cleanable.dirty.ratio"),
-            durability_relaxed: values.text(topic_configs::DURABILITY).trim() == "relaxed",
-            is_tiered: topic_configs::is_tiered(own),
-            remote_copy_disable: values.text("remote.log.copy.disable").trim().eq_ignore_ascii_case("true"),
-            remote_delete_on_disable: values.text("remote.log.delete.on.disable").trim().eq_ignore_ascii_case("true"),
-            local_retention_ms: values.long("local.retention.ms"),
-            local_retention_bytes: values.long("local.retention.bytes"),
-            remote_copy_lag_ms: values.long("remote.copy.lag.ms"),
-            remote_copy_lag_bytes: values.long("remote.copy.lag.bytes"),
+        if config.compression.is_some() {
+            config.max_message_bytes = config.max_message_bytes.min(broker.number("socket.request.max.bytes") as i32);
         }
+        config
     }
 }
 
@@ -157,49 +59,13 @@ impl Default for TopicConfig {
     }
 }
 
-fn codec(name: &str) -> Option<Codec> {
-    match name {
-        "uncompressed" => Some(Codec::None),
-        "gzip" => Some(Codec::Gzip),
-        "snappy" => Some(Codec::Snappy),
-        "lz4" => Some(Codec::Lz4),
-        "zstd" => Some(Codec::Zstd),
-        _ => None,
-    }
-}
-
-struct Values<'a> {
-    own: &'a BTreeMap<String, String>,
-    broker: &'a BrokerValues<'a>,
-}
-
-impl Values<'_> {
-    fn text(&self, name: &str) -> String {
-        let def = topic_configs::find(name)
-            .expect("the requested topic config is missing from the table of config definitions");
-        resolve(def, self.own, self.broker)
-    }
-
-    fn long(&self, name: &str) -> i64 {
-        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
-    }
-
-    fn int(&self, name: &str) -> i32 {
-        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
-    }
-
-    fn double(&self, name: &str) -> f64 {
-        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
-    }
-}
-
 /// Returns the effective value of one topic config.
 pub(crate) fn resolve(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> String {
     if let Some(value) = own.get(def.config.name) {
         return value.clone();
     }
     for level in broker.levels() {
-        let set = def.synonyms.iter().find_map(|synonym| Some((synonym, level.values.get(synonym.name)?)));
+        let set = def.synonyms().iter().find_map(|synonym| Some((synonym, level.values.get(synonym.name)?)));
         if let Some((synonym, value)) = set {
             return synonym.scale(value);
         }

@@ -110,18 +110,52 @@ pub(crate) struct ConfigDef {
     pub default: Option<&'static str>,
     /// The constraint on the value.
     pub constraint: Constraint,
+    /// The config's meaning, and whether it has an effect.
+    pub description: Description,
 }
 
-impl ConfigDef {
-    /// Creates a definition. Usable in constant tables.
-    pub(crate) const fn new(
-        name: &'static str,
-        kind: ConfigType,
-        default: Option<&'static str>,
-        constraint: Constraint,
-    ) -> ConfigDef {
-        ConfigDef { name, kind, default, constraint }
+/// The description of a config, for DescribeConfigs and for `server/docs/configuration.md`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Description {
+    /// The lines of a doc comment, each of which begins with a space.
+    text: &'static str,
+    /// For a broker config that a topic config defines under another name: the name of that topic config.
+    default_for: Option<&'static str>,
+    has_effect: bool,
+}
+
+impl Description {
+    /// Describes a config that takes effect.
+    const fn supported(text: &'static str) -> Description {
+        Description { text, default_for: None, has_effect: true }
     }
+
+    /// Describes a config that is only stored and reported, because tools set it.
+    const fn ignored(text: &'static str) -> Description {
+        Description { text, default_for: None, has_effect: false }
+    }
+}
+
+/// Builds a table of config definitions with the calling module's function `def`.
+///
+/// A row is a doc comment, which users read as the config's description, and then `supported(...)` or `ignored(...)`
+/// with the remaining arguments of `def`.
+macro_rules! configs {
+    ($($(#[doc = $line:literal])+ $effect:ident($($column:expr),+),)*) => {
+        &[$(def(Description::$effect(concat!($($line),+)), $($column),+)),*]
+    };
+}
+use configs;
+
+impl ConfigDef {
+    /// Stands for a broker config with an unknown name, whose value may be a secret.
+    pub(crate) const UNKNOWN: ConfigDef = ConfigDef {
+        name: "",
+        kind: ConfigType::Password,
+        default: None,
+        constraint: Constraint::Any,
+        description: Description::ignored(""),
+    };
 
     /// Validates a value against the config's type and constraint.
     ///

@@ -26,7 +26,7 @@ pub fn by_resource() -> [(&'static str, Vec<ConfigReference>); 4] {
     let mut brokers: Vec<_> = brokers.map(|def| row(def.config, def.update, None)).collect();
     brokers.sort_by_key(|config| config.name);
     let topics =
-        TOPIC_CONFIGS.iter().map(|def| row(def.config, UpdateMode::Dynamic, def.synonyms.first().map(|it| it.name)));
+        TOPIC_CONFIGS.iter().map(|def| row(def.config, UpdateMode::Dynamic, def.synonyms().first().map(|it| it.name)));
     let [groups, client_metrics] = [ResourceKind::Group, ResourceKind::ClientMetrics].map(|kind| {
         kind.configs()
             .iter()

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::broker_configs::BrokerValues;
-use super::{ConfigDef, ConfigType as T, Constraint as V};
+use super::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
 
 /// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,173 +55,100 @@ pub(crate) struct ResourceConfigDef {
 }
 
 const fn def(
+    description: Description,
     name: &'static str,
     kind: T,
     default: &'static str,
-    valid: V,
+    constraint: V,
     broker: Option<[&'static str; 3]>,
 ) -> ResourceConfigDef {
-    ResourceConfigDef { config: ConfigDef::new(name, kind, Some(default), valid), broker }
+    ResourceConfigDef { config: ConfigDef { name, kind, default: Some(default), constraint, description }, broker }
 }
 
 /// The configs of a group, sorted by name.
-pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
-    def(
-        "consumer.assignment.interval.ms",
-        T::Int,
-        "1000",
-        V::AtLeast(0),
-        Some([
-            "group.consumer.assignment.interval.ms",
-            "group.consumer.min.assignment.interval.ms",
-            "group.consumer.max.assignment.interval.ms",
-        ]),
-    ),
-    def("consumer.assignor.offload.enable", T::Boolean, "true", V::Any, None),
-    def(
-        "consumer.heartbeat.interval.ms",
-        T::Int,
-        "5000",
-        V::AtLeast(1),
-        Some([
-            "group.consumer.heartbeat.interval.ms",
-            "group.consumer.min.heartbeat.interval.ms",
-            "group.consumer.max.heartbeat.interval.ms",
-        ]),
-    ),
-    def(
-        "consumer.session.timeout.ms",
-        T::Int,
-        "45000",
-        V::AtLeast(1),
-        Some([
-            "group.consumer.session.timeout.ms",
-            "group.consumer.min.session.timeout.ms",
-            "group.consumer.max.session.timeout.ms",
-        ]),
-    ),
-    def(
-        "share.assignment.interval.ms",
-        T::Int,
-        "1000",
-        V::AtLeast(0),
-        Some([
-            "group.share.assignment.interval.ms",
-            "group.share.min.assignment.interval.ms",
-            "group.share.max.assignment.interval.ms",
-        ]),
-    ),
-    def("share.assignor.offload.enable", T::Boolean, "true", V::Any, None),
-    def("share.auto.offset.reset", T::String, "latest", V::ShareOffsetReset, None),
-    def(
-        "share.delivery.count.limit",
-        T::Int,
-        "5",
-        V::AtLeast(2),
-        Some([
-            "group.share.delivery.count.limit",
-            "group.share.min.delivery.count.limit",
-            "group.share.max.delivery.count.limit",
-        ]),
-    ),
-    def(
-        "share.heartbeat.interval.ms",
-        T::Int,
-        "5000",
-        V::AtLeast(1),
-        Some([
-            "group.share.heartbeat.interval.ms",
-            "group.share.min.heartbeat.interval.ms",
-            "group.share.max.heartbeat.interval.ms",
-        ]),
-    ),
-    def(
-        "share.isolation.level",
-        T::String,
-        "read_uncommitted",
-        V::OneOf(&["read_committed", "read_uncommitted"]),
-        None,
-    ),
-    def(
-        "share.partition.max.record.locks",
-        T::Int,
-        "2000",
-        V::AtLeast(100),
-        Some([
-            "group.share.partition.max.record.locks",
-            "group.share.min.partition.max.record.locks",
-            "group.share.max.partition.max.record.locks",
-        ]),
-    ),
-    def(
-        "share.record.lock.duration.ms",
-        T::Int,
-        "30000",
-        V::AtLeast(1000),
-        Some([
-            "group.share.record.lock.duration.ms",
-            "group.share.min.record.lock.duration.ms",
-            "group.share.max.record.lock.duration.ms",
-        ]),
-    ),
-    def("share.renew.acknowledge.enable", T::Boolean, "true", V::Any, None),
-    def(
-        "share.session.timeout.ms",
-        T::Int,
-        "45000",
-        V::AtLeast(1),
-        Some([
-            "group.share.session.timeout.ms",
-            "group.share.min.session.timeout.ms",
-            "group.share.max.session.timeout.ms",
-        ]),
-    ),
-    def("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0), None),
-    def(
-        "streams.assignment.interval.ms",
-        T::Int,
-        "1000",
-        V::AtLeast(0),
-        Some([
-            "group.streams.assignment.interval.ms",
-            "group.streams.min.assignment.interval.ms",
-            "group.streams.max.assignment.interval.ms",
-        ]),
-    ),
-    def("streams.assignor.offload.enable", T::Boolean, "true", V::Any, None),
-    def(
-        "streams.heartbeat.interval.ms",
-        T::Int,
-        "5000",
-        V::AtLeast(1),
-        Some([
-            "group.streams.heartbeat.interval.ms",
-            "group.streams.min.heartbeat.interval.ms",
-            "group.streams.max.heartbeat.interval.ms",
-        ]),
-    ),
-    def("streams.num.standby.replicas", T::Int, "0", V::Between(0, 2), None),
-    def("streams.num.warmup.replicas", T::Int, "2", V::AtLeast(0), None),
-    def(
-        "streams.session.timeout.ms",
-        T::Int,
-        "45000",
-        V::AtLeast(1),
-        Some([
-            "group.streams.session.timeout.ms",
-            "group.streams.min.session.timeout.ms",
-            "group.streams.max.session.timeout.ms",
-        ]),
-    ),
-    def("streams.task.offset.interval.ms", T::Int, "60000", V::AtLeast(1), None),
-];
+pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = configs! {
+    /// The minimum time between two target assignments of this consumer group. 0 assigns after every change.
+    supported("consumer.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
+        Some(["group.consumer.assignment.interval.ms", "group.consumer.min.assignment.interval.ms",
+        "group.consumer.max.assignment.interval.ms"])),
+    /// Whether a separate thread assigns the partitions of this consumer group.
+    ignored("consumer.assignor.offload.enable", T::Boolean, "true", V::Any, None),
+    /// The heartbeat interval for members of this consumer group.
+    supported("consumer.heartbeat.interval.ms", T::Int, "5000", V::AtLeast(1),
+        Some(["group.consumer.heartbeat.interval.ms", "group.consumer.min.heartbeat.interval.ms",
+        "group.consumer.max.heartbeat.interval.ms"])),
+    /// How long a member of this consumer group may go without a heartbeat before it is removed.
+    supported("consumer.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
+        Some(["group.consumer.session.timeout.ms", "group.consumer.min.session.timeout.ms",
+        "group.consumer.max.session.timeout.ms"])),
+    /// The minimum time between two target assignments of this share group. 0 assigns after every change.
+    supported("share.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
+        Some(["group.share.assignment.interval.ms", "group.share.min.assignment.interval.ms",
+        "group.share.max.assignment.interval.ms"])),
+    /// Whether a separate thread assigns the partitions of this share group.
+    ignored("share.assignor.offload.enable", T::Boolean, "true", V::Any, None),
+    /// Where a share group starts in a partition that it has not consumed before: 'earliest', 'latest', or
+    /// 'by_duration:' followed by an ISO 8601 duration.
+    supported("share.auto.offset.reset", T::String, "latest", V::ShareOffsetReset, None),
+    /// The maximum number of delivery attempts for a record in this share group, after which the record is archived.
+    supported("share.delivery.count.limit", T::Int, "5", V::AtLeast(2),
+        Some(["group.share.delivery.count.limit", "group.share.min.delivery.count.limit",
+        "group.share.max.delivery.count.limit"])),
+    /// The heartbeat interval for members of this share group.
+    supported("share.heartbeat.interval.ms", T::Int, "5000", V::AtLeast(1),
+        Some(["group.share.heartbeat.interval.ms", "group.share.min.heartbeat.interval.ms",
+        "group.share.max.heartbeat.interval.ms"])),
+    /// Whether this share group receives transactional records only after they are committed (read_committed) or
+    /// receives all records (read_uncommitted).
+    supported("share.isolation.level", T::String, "read_uncommitted", V::OneOf(&["read_committed", "read_uncommitted"]),
+        None),
+    /// The maximum number of records that this share group has in flight per partition.
+    supported("share.partition.max.record.locks", T::Int, "2000", V::AtLeast(100),
+        Some(["group.share.partition.max.record.locks", "group.share.min.partition.max.record.locks",
+        "group.share.max.partition.max.record.locks"])),
+    /// How long records acquired by a member of this share group stay locked without an acknowledgement.
+    supported("share.record.lock.duration.ms", T::Int, "30000", V::AtLeast(1000),
+        Some(["group.share.record.lock.duration.ms", "group.share.min.record.lock.duration.ms",
+        "group.share.max.record.lock.duration.ms"])),
+    /// Whether members of this share group may renew their record locks.
+    supported("share.renew.acknowledge.enable", T::Boolean, "true", V::Any, None),
+    /// How long a member of this share group may go without a heartbeat before it is removed.
+    supported("share.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
+        Some(["group.share.session.timeout.ms", "group.share.min.session.timeout.ms",
+        "group.share.max.session.timeout.ms"])),
+    /// The lag up to which a task of this streams group counts as caught up.
+    ignored("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0), None),
+    /// The minimum time between two target assignments of this streams group. 0 assigns after every change.
+    ignored("streams.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
+        Some(["group.streams.assignment.interval.ms", "group.streams.min.assignment.interval.ms",
+        "group.streams.max.assignment.interval.ms"])),
+    /// Whether a separate thread assigns the tasks of this streams group.
+    ignored("streams.assignor.offload.enable", T::Boolean, "true", V::Any, None),
+    /// The heartbeat interval for members of this streams group.
+    ignored("streams.heartbeat.interval.ms", T::Int, "5000", V::AtLeast(1),
+        Some(["group.streams.heartbeat.interval.ms", "group.streams.min.heartbeat.interval.ms",
+        "group.streams.max.heartbeat.interval.ms"])),
+    /// The number of standby replicas per task in this streams group.
+    ignored("streams.num.standby.replicas", T::Int, "0", V::Between(0, 2), None),
+    /// The number of warm-up tasks in this streams group.
+    ignored("streams.num.warmup.replicas", T::Int, "2", V::AtLeast(0), None),
+    /// How long a member of this streams group may go without a heartbeat before it is removed.
+    ignored("streams.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
+        Some(["group.streams.session.timeout.ms", "group.streams.min.session.timeout.ms",
+        "group.streams.max.session.timeout.ms"])),
+    /// The interval between reports of task offsets in this streams group.
+    ignored("streams.task.offset.interval.ms", T::Int, "60000", V::AtLeast(1), None),
+};
 
 /// The configs of a client metrics subscription (KIP-714), sorted by name.
-pub(crate) const CLIENT_METRICS_CONFIGS: &[ResourceConfigDef] = &[
-    def("interval.ms", T::Int, "300000", V::Between(100, 3_600_000), None),
-    def("match", T::List, "", V::Any, None),
-    def("metrics", T::List, "", V::Any, None),
-];
+pub(crate) const CLIENT_METRICS_CONFIGS: &[ResourceConfigDef] = configs! {
+    /// The interval at which clients push the metrics of this subscription.
+    ignored("interval.ms", T::Int, "300000", V::Between(100, 3_600_000), None),
+    /// The clients that this metrics subscription applies to, as a list of attribute=regex patterns.
+    ignored("match", T::List, "", V::Any, None),
+    /// The name prefixes of the client metrics in this subscription.
+    ignored("metrics", T::List, "", V::Any, None),
+};
 
 /// Looks up a config of the given resource type by name.
 pub(crate) fn find(kind: ResourceKind, name: &str) -> Option<&'static ResourceConfigDef> {

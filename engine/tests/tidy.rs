@@ -11,7 +11,8 @@ const LAYERS: &[&[&str]] = &[
     &["io", "record"],
     &["protocol"],
     &["link"],
-    &["metadata", "log", "fetching", "sharing", "coordinator"],
+    &["metadata", "fetching", "sharing", "coordinator"],
+    &["log"],
     &["controller", "replication", "remote"],
     &["quorum", "shard"],
     &["node"],
@@ -250,6 +251,53 @@ fn server_modules_have_no_cycles() {
         left.remove(&free);
     }
     assert!(left.is_empty(), "{left:#?}");
+}
+
+/// Beginnings of the names of configs that the code reads under a name which it builds from parts.
+const COMPOSED_CONFIG_NAMES: [&str; 4] = [
+    "controller.quota.window.",
+    "quota.window.",
+    "sasl.oauthbearer.allow.unverified.",
+    "sasl.oauthbearer.jwks.endpoint.re",
+];
+
+/// Configs whose only effect is that their constraint rejects the classes of Kafka plugins.
+const CONSTRAINT_ONLY_CONFIGS: [&str; 2] =
+    ["sasl.oauthbearer.jwt.validator.class", "sasl.server.callback.handler.class"];
+
+#[test]
+fn every_supported_broker_config_is_read() {
+    let is_product = |file: &PathBuf| {
+        let path = file.strip_prefix(root()).expect("the file is inside the workspace");
+        let has_part = |name: &str| path.iter().any(|part| part.to_string_lossy().contains(name));
+        file.extension().is_some_and(|extension| extension == "rs") && has_part("src") && !has_part("tests")
+    };
+    let files = ["engine", "server"].into_iter().flat_map(|folder| sources(&root().join(folder))).filter(is_product);
+    let (tables, others): (Vec<_>, Vec<_>) = files.partition(|file| file.ends_with("broker_configs/table.rs"));
+    let table = code_of(tables.first().expect("the table of broker configs exists"));
+    let code: String = others.iter().map(|file| code_of(file)).collect();
+    let names: Vec<_> = table.split("supported(\"").skip(1).filter_map(|row| row.split('"').next()).collect();
+    assert!(names.len() > 100, "the rows of the table were not recognized");
+    let is_read = |name: &str| {
+        code.contains(&format!("\"{name}\""))
+            || COMPOSED_CONFIG_NAMES.iter().any(|start| name.starts_with(start))
+            || CONSTRAINT_ONLY_CONFIGS.contains(&name)
+    };
+    let unread: Vec<_> = names.into_iter().filter(|name| !is_read(name)).collect();
+    assert!(unread.is_empty(), "no code reads these configs; read them, or define them as `ignored`: {unread:?}");
+}
+
+/// The handlers of the HTTP API must ask the brokers with the caller's identity, or they would bypass the ACLs.
+#[test]
+fn http_handlers_cannot_reach_the_state_of_the_broker() {
+    let state = ["BrokerConfig", "SharedState", "CoreStats", "MetadataImage", "LocalNode", "Security"];
+    let mut wrong = Vec::new();
+    for file in sources(&root().join("server/src/http/api")).iter().filter(|file| !file.ends_with("service.rs")) {
+        let code = code_of(file);
+        let names = state.iter().filter(|name| has_identifier(&code, name));
+        wrong.extend(names.map(|name| format!("{} names {name}", file.display())));
+    }
+    assert!(wrong.is_empty(), "use the admin client instead:\n{}", wrong.join("\n"));
 }
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client

@@ -15,7 +15,7 @@ use engine::memory::{Class as Memory, Reservation};
 use engine::protocol::ApiKey;
 use futures_lite::future;
 
-use crate::apis::Api;
+use crate::apis::{Api, Effect, Execution, with_api_table};
 use crate::broker::Broker;
 use crate::handlers::{self, produce};
 use crate::request::{ConnectionError, RequestContext, Response, response_memory_class, try_reserve_response};
@@ -95,24 +95,22 @@ pub async fn start(
     context: RequestContext,
     produced: &Notify,
 ) -> Result<PendingResponse, ConnectionError> {
-    match context.api_key {
-        ApiKey::Produce => {
+    match context.api.execution() {
+        Execution::Pipelined => {
             reserve_estimate(broker, &context).await?;
             return Ok(PendingResponse::Produce(Box::pin(produce::start(broker, context, produced)).await?));
         }
-        ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
-            return Ok(spawn(broker, context));
-        }
-        _ => {}
+        Execution::AwaitsRecords | Execution::AwaitsMembers => return Ok(spawn(broker, context)),
+        Execution::Inline => {}
     }
-    if context.api.changes_metadata() {
+    if context.api.effect() == Effect::ChangesMetadata {
         changes::sync_acls(broker, &context).await;
     }
     let response = Box::pin(serve_within_memory(broker, &context)).await?;
     let mut response = match try_reserve_response(broker.core.memory_budget(), response) {
         Ok(response) => response,
         // Drop the response, and build it again once memory is available.
-        Err(response) if is_repeatable(context.api_key) => {
+        Err(response) if context.api.effect() == Effect::Repeatable => {
             let bytes = response.memory;
             drop(response);
             let mut reservation = reserve(broker, &context, response_memory_class(bytes), bytes).await?;
@@ -147,7 +145,7 @@ async fn serve_within_memory(broker: &Rc<Broker>, context: &RequestContext) -> R
     let mut bytes = estimate;
     loop {
         let _turn = working_memory::reserve(broker, context, estimate, bytes).await?;
-        let served = if is_repeatable(context.api_key) {
+        let served = if context.api.effect() == Effect::Repeatable {
             // A request that changes something is not abandoned. It has a timeout of its own.
             let overdue = async { Err(working_memory::overdue(broker, context).await) };
             let served = future::or(serve_timed(broker, context), overdue).await;
@@ -196,43 +194,6 @@ async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -
     Ok(())
 }
 
-/// Returns true if requests of this API can safely be handled twice.
-fn is_repeatable(api_key: ApiKey) -> bool {
-    matches!(
-        api_key,
-        ApiKey::Metadata
-            | ApiKey::ListOffsets
-            | ApiKey::OffsetForLeaderEpoch
-            | ApiKey::OffsetFetch
-            | ApiKey::FindCoordinator
-            | ApiKey::DescribeGroups
-            | ApiKey::ListGroups
-            | ApiKey::CorelogLag
-            | ApiKey::ApiVersions
-            | ApiKey::DescribeAcls
-            | ApiKey::DescribeConfigs
-            | ApiKey::DescribeLogDirs
-            | ApiKey::ListPartitionReassignments
-            | ApiKey::DescribeClientQuotas
-            | ApiKey::DescribeUserScramCredentials
-            | ApiKey::DescribeDelegationToken
-            | ApiKey::DescribeQuorum
-            | ApiKey::DescribeCluster
-            | ApiKey::DescribeProducers
-            | ApiKey::DescribeTransactions
-            | ApiKey::ListTransactions
-            | ApiKey::ConsumerGroupDescribe
-            | ApiKey::ListConfigResources
-            | ApiKey::DescribeTopicPartitions
-            | ApiKey::ShareGroupDescribe
-            | ApiKey::ReadShareGroupState
-            | ApiKey::ReadShareGroupStateSummary
-            | ApiKey::DescribeShareGroupOffsets
-            | ApiKey::CorelogNodeStats
-            | ApiKey::CorelogSummary
-    )
-}
-
 /// Calls the handler of any API except Produce, and returns its future.
 ///
 /// Each handler's future is boxed separately. An `async fn` would be as large as the largest handler's future, and even
@@ -241,88 +202,22 @@ fn serve<'c>(
     broker: &'c Rc<Broker>,
     context: &'c RequestContext,
 ) -> Pin<Box<dyn Future<Output = Result<Response, ConnectionError>> + 'c>> {
-    match context.api {
-        Api::Fetch => Box::pin(handlers::fetch::reply(broker, context)),
-        Api::JoinGroup => Box::pin(handlers::groups::join(broker, context)),
-        Api::SyncGroup => Box::pin(handlers::groups::sync(broker, context)),
-        Api::ListOffsets => Box::pin(handlers::offsets::list(broker, context)),
-        Api::OffsetForLeaderEpoch => Box::pin(handlers::offsets::for_leader_epoch(broker, context)),
-        Api::Metadata => Box::pin(handlers::metadata::metadata(broker, context)),
-        Api::DescribeCluster => Box::pin(handlers::metadata::describe_cluster(broker, context)),
-        Api::DescribeTopicPartitions => Box::pin(handlers::metadata::describe_topic_partitions(broker, context)),
-        Api::SaslHandshake => Box::pin(async { handlers::api_versions::sasl_handshake(context) }),
-        Api::SaslAuthenticate => Box::pin(async { handlers::api_versions::sasl_authenticate(context) }),
-        Api::ApiVersions => Box::pin(async { handlers::api_versions::api_versions(broker, context) }),
-        Api::CreateTopics => Box::pin(handlers::topics::create(broker, context)),
-        Api::DeleteTopics => Box::pin(handlers::topics::delete(broker, context)),
-        Api::CreatePartitions => Box::pin(handlers::topics::create_partitions(broker, context)),
-        Api::InitProducerId => Box::pin(handlers::producer_ids::init(broker, context)),
-        Api::DescribeConfigs => Box::pin(handlers::configs::describe(broker, context)),
-        Api::AlterConfigs => Box::pin(handlers::configs::alter(broker, context)),
-        Api::IncrementalAlterConfigs => Box::pin(handlers::configs::incremental_alter(broker, context)),
-        Api::ListConfigResources => Box::pin(async { handlers::configs::list_resources(broker, context) }),
-        Api::DeleteRecords => Box::pin(handlers::logs::delete_records(broker, context)),
-        Api::DescribeLogDirs => Box::pin(handlers::logs::describe_dirs(broker, context)),
-        Api::AlterReplicaLogDirs => Box::pin(handlers::logs::alter_replica_dirs(broker, context)),
-        Api::ElectLeaders => Box::pin(handlers::cluster::elect_leaders(broker, context)),
-        Api::AlterPartitionReassignments => Box::pin(handlers::cluster::alter_reassignments(broker, context)),
-        Api::ListPartitionReassignments => Box::pin(handlers::cluster::list_reassignments(broker, context)),
-        Api::DescribeQuorum => Box::pin(handlers::quorum::describe(broker, context)),
-        Api::AddRaftVoter => Box::pin(handlers::quorum::add_voter(broker, context)),
-        Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, context)),
-        Api::UnregisterController => Box::pin(handlers::quorum::unregister_controller(broker, context)),
-        Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
-        Api::CorelogOperations => Box::pin(handlers::operations::serve(broker, context)),
-        Api::CorelogRemoteStorage => Box::pin(handlers::remote::serve(broker, context)),
-        Api::CorelogNodeStats => Box::pin(handlers::node_stats::serve(broker, context)),
-        Api::CorelogDiagnostics => Box::pin(handlers::diagnostics::serve(broker, context)),
-        Api::CorelogSummary => Box::pin(handlers::summary::serve(broker, context)),
-        Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
-        Api::DescribeAcls => Box::pin(handlers::acls::describe(broker, context)),
-        Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),
-        Api::DeleteAcls => Box::pin(handlers::acls::delete(broker, context)),
-        Api::DescribeClientQuotas => Box::pin(handlers::quotas::describe(broker, context)),
-        Api::AlterClientQuotas => Box::pin(handlers::quotas::alter(broker, context)),
-        Api::DescribeUserScramCredentials => Box::pin(async { handlers::credentials::describe_scram(broker, context) }),
-        Api::AlterUserScramCredentials => Box::pin(handlers::credentials::alter_scram(broker, context)),
-        Api::CreateDelegationToken => Box::pin(handlers::tokens::create(broker, context)),
-        Api::RenewDelegationToken => Box::pin(handlers::tokens::renew(broker, context)),
-        Api::ExpireDelegationToken => Box::pin(handlers::tokens::expire(broker, context)),
-        Api::DescribeDelegationToken => Box::pin(handlers::tokens::describe(broker, context)),
-        Api::ConsumerGroupHeartbeat => Box::pin(handlers::consumer_groups::heartbeat(broker, context)),
-        Api::ConsumerGroupDescribe => Box::pin(handlers::consumer_groups::describe(broker, context)),
-        Api::ShareFetch => Box::pin(handlers::share_fetch::fetch(broker, context)),
-        Api::ShareAcknowledge => Box::pin(handlers::share_fetch::acknowledge(broker, context)),
-        Api::ShareGroupHeartbeat => Box::pin(handlers::share_groups::heartbeat(broker, context)),
-        Api::ShareGroupDescribe => Box::pin(handlers::share_groups::describe(broker, context)),
-        Api::DescribeShareGroupOffsets => Box::pin(handlers::share_offsets::describe(broker, context)),
-        Api::AlterShareGroupOffsets => Box::pin(handlers::share_offsets::alter(broker, context)),
-        Api::DeleteShareGroupOffsets => Box::pin(handlers::share_offsets::delete(broker, context)),
-        Api::InitializeShareGroupState => Box::pin(handlers::share_state::initialize(broker, context)),
-        Api::ReadShareGroupState => Box::pin(handlers::share_state::read(broker, context)),
-        Api::WriteShareGroupState => Box::pin(handlers::share_state::write(broker, context)),
-        Api::DeleteShareGroupState => Box::pin(handlers::share_state::delete(broker, context)),
-        Api::ReadShareGroupStateSummary => Box::pin(handlers::share_state::summarize(broker, context)),
-        Api::FindCoordinator => Box::pin(handlers::coordinators::find(broker, context)),
-        Api::Heartbeat => Box::pin(handlers::groups::heartbeat(broker, context)),
-        Api::LeaveGroup => Box::pin(handlers::groups::leave(broker, context)),
-        Api::CorelogLag => Box::pin(handlers::lag::serve(broker, context)),
-        Api::DescribeGroups => Box::pin(handlers::groups::describe(broker, context)),
-        Api::ListGroups => Box::pin(handlers::groups::list(broker, context)),
-        Api::DeleteGroups => Box::pin(handlers::groups::delete(broker, context)),
-        Api::OffsetCommit => Box::pin(handlers::group_offsets::commit(broker, context)),
-        Api::OffsetFetch => Box::pin(handlers::group_offsets::fetch(broker, context)),
-        Api::OffsetDelete => Box::pin(handlers::group_offsets::delete(broker, context)),
-        Api::AddPartitionsToTxn => Box::pin(handlers::transactions::add_partitions(broker, context)),
-        Api::AddOffsetsToTxn => Box::pin(handlers::transactions::add_offsets(broker, context)),
-        Api::EndTxn => Box::pin(handlers::transactions::end(broker, context)),
-        Api::WriteTxnMarkers => Box::pin(handlers::transactions::write_markers(broker, context)),
-        Api::TxnOffsetCommit => Box::pin(handlers::transactions::commit_offsets(broker, context)),
-        Api::DescribeProducers => Box::pin(handlers::transactions::describe_producers(broker, context)),
-        Api::DescribeTransactions => Box::pin(handlers::transactions::describe(broker, context)),
-        Api::ListTransactions => Box::pin(handlers::transactions::list(broker, context)),
-        Api::Produce => unreachable!("a Produce request reached the general dispatcher instead of produce::start"),
+    macro_rules! call {
+        (Pipelined, $handler:path) => {
+            unreachable!("a Produce request reached the general dispatcher instead of produce::start")
+        };
+        ($execution:ident, $handler:path) => {
+            Box::pin($handler(broker, context))
+        };
     }
+    macro_rules! call_handler {
+        ($($api:ident: $module:ident::$handler:ident, $execution:ident, $($property:ident),*;)*) => {
+            match context.api {
+                $(Api::$api => call!($execution, handlers::$module::$handler),)*
+            }
+        };
+    }
+    with_api_table!(call_handler)
 }
 
 /// Spawns a task to handle the request. Used for requests that may wait for other clients, such as Fetch or JoinGroup.
@@ -343,7 +238,7 @@ fn spawn(broker: &Rc<Broker>, context: RequestContext) -> PendingResponse {
 
 async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     // These requests wait for other group members, whose requests need request memory too.
-    let waits_for_members = matches!(context.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
+    let waits_for_members = context.api.execution() == Execution::AwaitsMembers;
     if waits_for_members && !context.try_enter_purgatory(broker.core.memory_budget(), 0) {
         tracing::debug!(
             "the memory budget for waiting requests is exhausted; this JoinGroup or SyncGroup request stays \

@@ -6,7 +6,7 @@ use clap::{Arg, Command, CommandFactory};
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::configs::{config_docs, reference};
 
-use crate::apis::{Api, SERVED};
+use crate::apis::{self, Api};
 use crate::cli::Cli;
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p corelog --lib docs";
@@ -161,10 +161,10 @@ fn labels(samples: &[&str]) -> String {
 }
 
 fn api_table() -> String {
-    let rows = SERVED.iter().map(|key| {
+    let rows = apis::served().map(|key| {
         let (min, max) = key.versions().into_inner();
         let versions = if min == max { min.to_string() } else { format!("{min}-{max}") };
-        let on_controllers = Api::of(*key).is_some_and(|api| api.is_supported_on(EndpointType::Controller));
+        let on_controllers = Api::of(key).is_some_and(|api| api.is_supported_on(EndpointType::Controller));
         table_row(&[&key.code().to_string(), key.name(), &versions, if on_controllers { "yes" } else { "no" }])
     });
     table_header(&["Key", "API", "Versions", "On the controller port"]) + &rows.collect::<String>()

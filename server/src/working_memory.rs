@@ -14,7 +14,7 @@
 use engine::memory::Class as Memory;
 use futures_lite::future;
 
-use crate::apis::Api;
+use crate::apis::{Api, Effect, MemoryPool};
 use crate::broker::Broker;
 use crate::large_requests::PoolPermit;
 use crate::limits;
@@ -35,8 +35,7 @@ pub fn estimate(broker: &Broker, context: &RequestContext) -> Result<usize, Conn
     }
     let (element_bytes, copies) = match context.api {
         Api::Produce => (limits::ELEMENT_BYTES, 0),
-        Api::Metadata => (limits::ELEMENT_BYTES, limits::REQUEST_COPIES),
-        api if api.changes_metadata() => (limits::CHANGE_ELEMENT_BYTES, limits::CHANGE_REQUEST_COPIES),
+        api if api.effect() == Effect::ChangesMetadata => (limits::CHANGE_ELEMENT_BYTES, limits::CHANGE_REQUEST_COPIES),
         _ => (limits::ELEMENT_BYTES, limits::REQUEST_COPIES),
     };
     let bytes = context.count_elements()? * element_bytes + context.size() * copies;
@@ -75,13 +74,10 @@ pub async fn reserve<'b>(
         return Ok(None);
     }
     let budget = broker.core.memory_budget();
-    // The memory for responses runs out if clients do not read theirs, which must not stop producers and consumers.
-    let (pool, class) = match context.api {
-        Api::Produce | Api::Fetch | Api::ShareFetch | Api::JoinGroup | Api::SyncGroup => {
-            (None, Memory::RequestProcessing)
-        }
-        Api::ListOffsets | Api::DeleteRecords => (Some(&broker.large_log_requests), Memory::Responses),
-        _ => (Some(&broker.large_requests), Memory::Responses),
+    let (pool, class) = match context.api.memory_pool() {
+        MemoryPool::Processing => (None, Memory::RequestProcessing),
+        MemoryPool::Logs => (Some(&broker.large_log_requests), Memory::Responses),
+        MemoryPool::General => (Some(&broker.large_requests), Memory::Responses),
     };
     let turn = match pool {
         Some(pool) => {

@@ -11,7 +11,7 @@ use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHands
 use engine::protocol::{ApiKey, ErrorCode, Str};
 use engine::version::Version;
 
-use crate::apis::{Api, SERVED};
+use crate::apis::{self, Api};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
 
@@ -31,7 +31,7 @@ pub const CORELOG_SOFTWARE_NAME: &str = "corelog";
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     if !ApiKey::ApiVersions.versions().contains(&context.version) {
         let api_keys = vec![version_range(ApiKey::ApiVersions)];
         let error_code = ErrorCode::UnsupportedVersion.code();
@@ -51,7 +51,7 @@ pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Respons
     let is_supported =
         |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_supported_on(context.client.endpoint_type()));
     let mut response = ApiVersionsResponse {
-        api_keys: SERVED.iter().copied().filter(is_supported).map(version_range).collect(),
+        api_keys: apis::served().filter(is_supported).map(version_range).collect(),
         supported_features: supported_features(context.version),
         finalized_features_epoch: image.offset.max(0),
         finalized_features: finalized_features(&image),
@@ -128,7 +128,7 @@ fn is_software_name(name: &str) -> bool {
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn sasl_handshake(context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn sasl_handshake(_: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let _: SaslHandshakeRequest<'_> = context.decode()?;
     context.respond(&SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState.code(), ..Default::default() })
 }
@@ -137,7 +137,7 @@ pub fn sasl_handshake(context: &RequestContext) -> Result<Response, ConnectionEr
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn sasl_authenticate(context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn sasl_authenticate(_: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let _: SaslAuthenticateRequest = context.decode()?;
     context.respond(&SaslAuthenticateResponse {
         error_code: ErrorCode::IllegalSaslState.code(),
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn apis_are_sorted_and_old_clients_see_no_level_zero() {
-        assert!(SERVED.is_sorted());
+        assert!(apis::served().is_sorted());
         let names = |version| supported_features(version).iter().map(|key| key.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(3), ["metadata.version"]);
         let all = [

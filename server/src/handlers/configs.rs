@@ -398,7 +398,7 @@ const CLIENT_METRICS: i8 = 16;
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn list_resources(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn list_resources(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: ListConfigResourcesRequest = context.decode()?;
     let wanted = match &request.resource_types[..] {
         _ if context.version < RESOURCE_TYPES_VERSION => vec![CLIENT_METRICS],

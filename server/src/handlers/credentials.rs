@@ -32,7 +32,7 @@ fn authorize_cluster(broker: &Broker, context: &RequestContext, operation: Opera
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn describe_scram(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+pub async fn describe_scram(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeUserScramCredentialsRequest<'_> = context.decode()?;
     let allowed = authorize_cluster(broker, context, Operation::Describe);
     if allowed.is_err() {

@@ -18,12 +18,12 @@ use engine::io::store::StoreErrorKind;
 use engine::memory::Class;
 use engine::metadata::configs::broker_configs::Settings;
 use engine::metadata::image::MetadataImage;
-use engine::protocol::{ApiKey, ErrorCode};
+use engine::protocol::ErrorCode;
 use engine::stats::limits::{Limit, LimitSummary};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask};
 
 use super::process::ProcessStats;
-use crate::apis::SERVED;
+use crate::apis;
 use crate::stats::topics::MetricsOptions;
 
 /// Selects one counter from an API's statistics.
@@ -81,7 +81,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
 #[cfg(test)]
 pub(crate) fn example() -> String {
     let core = Arc::new(CoreStats::default());
-    let api = core.api(ApiKey::Produce.code());
+    let api = core.api(engine::protocol::ApiKey::Produce.code());
     [&api.requests, &api.request_bytes, &api.response_bytes].into_iter().for_each(|counter| counter.add(1));
     core.produce_errors.record(ErrorCode::NotEnoughReplicas.code());
     core.replication.peer(1);
@@ -157,9 +157,9 @@ impl Renderer<'_> {
         ];
         for (name, help, select) in per_api {
             self.family(name, "counter", help);
-            for api in SERVED {
+            for api in apis::served() {
                 let total = self.sum(|core| select(core.api(api.code())));
-                self.sample_if_nonzero(name, "api", ApiKey::name(*api), total);
+                self.sample_if_nonzero(name, "api", api.name(), total);
             }
         }
         let help = "Seconds from reading a request header until the response is ready. Fetch includes ShareFetch \

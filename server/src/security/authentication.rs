@@ -148,7 +148,7 @@ impl Authenticator {
             (State::Authenticated, _) => return Err(self.reject(broker, context, "the SASL session has expired")),
             (State::New { has_versions: has_versions @ false }, Api::ApiVersions) => {
                 *has_versions = handlers::api_versions::is_valid_request(context);
-                handlers::api_versions::api_versions(broker, context)?
+                handlers::api_versions::api_versions(broker, context).await?
             }
             (State::Exchanging { .. }, Api::SaslAuthenticate) => self.authenticate(broker, context).await?,
             (State::Exchanging { .. }, _) => {

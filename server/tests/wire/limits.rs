@@ -31,11 +31,35 @@ use engine::stats::limits::{Limit, LimitSummary};
 use crate::admin::{ALLOW_IF_NO_ACL, acl, appended, fetch, quota};
 use crate::captured_log::CapturedLog;
 use crate::harness::{Client, TestBroker, topic};
+use crate::share_groups::limits as share_limits;
 
 /// Long enough for every core to sample its limits, and for core 0 to log them afterwards.
 const SAMPLING_DELAY: Duration = Duration::from_millis(2_100);
 /// The partitions of topic `t`.
 const PARTITIONS: i32 = 64;
+
+/// Returns the test that fills `limit`, and checks that its use is sampled and that reaching it is counted. A new limit
+/// does not compile until it has such a test.
+#[expect(dead_code, reason = "only the compiler's check of the match matters")]
+fn test_of(limit: Limit) -> fn() {
+    match limit {
+        Limit::GroupBytes => groups_members_and_offsets,
+        Limit::ClassicGroupMembers => classic_group_members,
+        Limit::ConsumerGroupMembers => consumer_group_members,
+        Limit::ShareGroupMembers => share_limits::members,
+        Limit::TransactionalIdBytes => transactional_ids,
+        Limit::ProducerBytes => producers,
+        Limit::OpenTransactions => open_transactions,
+        Limit::FetchSessions => fetch_sessions,
+        Limit::FetchSessionBytes => fetch_session_memory,
+        Limit::ShareSessions | Limit::ShareSessionBytes => share_limits::sessions,
+        Limit::SharePartitionRanges => share_limits::ranges,
+        Limit::QuotaClients => quota_clients,
+        Limit::Connections | Limit::ConnectionsPerIp => connections,
+        Limit::Partitions => partitions,
+        Limit::SettingBytes => settings,
+    }
+}
 
 /// Gives a test's client access to the broker's metrics and log.
 pub(crate) struct Observer {

@@ -94,7 +94,7 @@ fn pipelined_requests_complete_in_order_and_see_earlier_effects() {
             let records = fetched(&mut client, 15).await;
             assert_eq!(records, [(0, 4), (1, 4), (2, 4)]);
             let versions = client.read_response::<ApiVersionsRequest<'_>>(16, 0).await;
-            assert_eq!(versions.api_keys.len(), corelog::apis::SERVED.len());
+            assert_eq!(versions.api_keys.len(), corelog::apis::served().count());
         });
     }
 }

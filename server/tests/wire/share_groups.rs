@@ -1,7 +1,7 @@
 //! Share group tests on a simulated broker: record delivery, acknowledgements and durability across power loss.
 
 mod lag;
-mod limits;
+pub(crate) mod limits;
 mod locks;
 mod starts;
 mod tiered;

@@ -153,7 +153,7 @@ fn unsupported_feature_levels_are_rejected() {
         }
         assert_eq!(client.request(&feature("metadata.version", 27, 1), 2).await.error_code, 0);
         let versions = client.request(&ApiVersionsRequest::default(), 0).await;
-        assert_eq!(versions.api_keys.len(), corelog::apis::SERVED.len());
+        assert_eq!(versions.api_keys.len(), corelog::apis::served().count());
     });
 }
 

@@ -28,7 +28,7 @@ async fn acknowledge_alternately(member: &mut Member, first: i64, count: usize) 
 }
 
 #[test]
-fn members() {
+pub(crate) fn members() {
     observe(&[("group.share.max.size", "5")], |observer, mut client| async move {
         let mut old = existing_member(&observer, &mut client, 1).await;
         observer.assert_quiet(Limit::ShareGroupMembers).await;
@@ -49,7 +49,7 @@ fn members() {
 }
 
 #[test]
-fn sessions() {
+pub(crate) fn sessions() {
     let few_slots: &[_] = &[("group.share.max.size", "5"), ("group.share.max.share.sessions", "10")];
     let cases = [
         (Limit::ShareSessions, few_slots, 1, "group.share.max.share.sessions"),
@@ -94,7 +94,7 @@ fn state() {
 }
 
 #[test]
-fn ranges() {
+pub(crate) fn ranges() {
     observe(&[], |observer, mut client| async move {
         let mut old = existing_member(&observer, &mut client, 21_000).await;
         observer.assert_quiet(Limit::SharePartitionRanges).await;

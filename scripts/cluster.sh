@@ -14,7 +14,7 @@
 #   wipe                     kill all nodes and delete their data
 #   cut A B, cut A clients, dial A B, heal, netup, netdown
 #                            network faults; without CLUSTER_NET, cut, dial and netup exit with status 77
-# Node ID uses four ports, starting at CLUSTER_PORT + 10 * ID: clients, other nodes, metrics, controller clients.
+# Node ID uses four ports, starting at CLUSTER_PORT + 10 * ID: clients, other nodes, HTTP, controller clients.
 #   BROKER           broker binary (builds and uses the release build)
 #   CLUSTER_PORT     first port (24000)
 #   CLUSTER_DIR      directory for data, logs and pid files
@@ -104,7 +104,7 @@ start() {
     for id in $(list all); do
         command=("${BROKER:-$root/target/release/corelog}" --node-id "$id" --controllers "$(joined "${voters[@]}")"
             --cluster-listen "127.0.0.1:$(port "$id" 1)" --listen "127.0.0.1:$(port "$id")"
-            --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --metrics "127.0.0.1:$(port "$id" 2)")
+            --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --http "127.0.0.1:$(port "$id" 2)")
         ! grep -qx "$id" "$dir/controllers" || command+=(--controller-listen "${CLUSTER_HOST:-127.0.0.1}:$(port "$id" 3)")
         [ "$id" -lt 3000 ] || command+=(--roles controller)
         [ "$id" -ge 3000 ] || [ -z "${racks[$id]:-}" ] || command+=(--rack "${racks[$id]}")

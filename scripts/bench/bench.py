@@ -199,6 +199,7 @@ class Corelog(Broker):
                 self.memory = f"{MACHINE_MEMORY // 8 >> 20}MiB"
         if self.memory:
             flags += ["--memory", self.memory]
+        # --metrics is the alias of --http that older builds know too.
         return [self.binary, "--data-dir", self.dir / "data", "--listen", f"127.0.0.1:{self.port}",
                 "--metrics", f"127.0.0.1:{free_port()}", *flags]
 

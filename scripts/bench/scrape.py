@@ -97,7 +97,7 @@ def run():
 def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with tempfile.TemporaryDirectory(prefix="corelog-scrape-") as folder:
-        flags = ["--node-id", "0", "--listen", f"127.0.0.1:{PORT}", "--metrics", f"127.0.0.1:{PORT + 2}"]
+        flags = ["--node-id", "0", "--listen", f"127.0.0.1:{PORT}", "--http", f"127.0.0.1:{PORT + 2}"]
         flags += ["--data-dir", folder, "--memory", os.environ.get("MEMORY", "4GiB"), "--journal", "256MiB"]
         broker = subprocess.Popen([os.environ["BROKER"], *flags, "--log-level", "error"])
         try:

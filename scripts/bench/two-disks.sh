@@ -38,7 +38,7 @@ echo $$ >"$ADD"
 
 # round FLAG...: runs a broker with these flags and sets FOUND to its MB/s.
 round() {
-  start_broker "$BROKER" --metrics off --cores 0,1 --journal 256MiB "$@" || exit 1
+  start_broker "$BROKER" --http off --cores 0,1 --journal 256MiB "$@" || exit 1
   "$LOADGEN" produce --bootstrap "127.0.0.1:$PORT" --topic t --create 8 --duration "${SECONDS_EACH:-5}" --warmup 2 --json "$WORK/json" >"$WORK/output" 2>&1 || { cat "$WORK/output"; exit 1; }
   stop_broker
   rm -rf "${DISKS[0]}/data" "${DISKS[1]}/data"

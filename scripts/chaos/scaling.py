@@ -23,7 +23,7 @@ STARTED = time.monotonic()
 
 
 def address(node, offset=0):
-    """Returns a node's address for clients (offset 0), other nodes (1) or metrics (2)."""
+    """Returns a node's address for clients (offset 0), other nodes (1) or HTTP (2)."""
     return f"127.0.0.1:{FIRST_PORT + 10 * node + offset}"
 
 
@@ -45,7 +45,7 @@ class Cluster:
 
     def start(self, node, controllers):
         command = [BROKER, "--node-id", str(node), "--data-dir", self.directory / str(node)]
-        command += ["--listen", address(node), "--metrics", address(node, 2)]
+        command += ["--listen", address(node), "--http", address(node, 2)]
         cpus = sorted(os.sched_getaffinity(0))
         command += ["--cores", str(cpus[node % len(cpus)]), "--memory", "256MiB", "--journal", "32MiB"]
         if controllers:

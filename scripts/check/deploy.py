@@ -181,7 +181,7 @@ def check_deb():
         assert (show("ActiveState"), show("TimeoutStartUSec")) == ("activating", "infinity")
         peer = subprocess.Popen(
             [BINARY, "--node-id=2", "--controllers=1@127.0.0.1:9093,2@127.0.0.2:9093", "--listen=127.0.0.2:9092",
-             "--metrics=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], stderr=subprocess.DEVNULL)
+             "--http=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], stderr=subprocess.DEVNULL)
         wait_until("the service is active", lambda: show("ActiveState") == "active")
         shell("systemctl stop corelog && rm -r /var/lib/corelog/*")
         peer.kill()

@@ -54,7 +54,7 @@ def broker(command, port):
 
 
 def corelog(data, flags=f"--listen {ADDRESS}"):
-    return [BROKER, "--data-dir", data, *small_node_flags(), "--metrics", "off", *flags.split()]
+    return [BROKER, "--data-dir", data, *small_node_flags(), "--http", "off", *flags.split()]
 
 
 def small_node_flags():

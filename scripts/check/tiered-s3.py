@@ -58,7 +58,7 @@ def start_minio():
 
 def start_broker(secret=SECRET):
     intervals = ("remote.log.manager.task.interval.ms", "log.retention.check.interval.ms", "remote.backup.interval.ms")
-    command = [BINARY, "--data-dir", WORK / "data", "--listen", f"127.0.0.1:{PORT}", "--metrics", "127.0.0.1:0",
+    command = [BINARY, "--data-dir", WORK / "data", "--listen", f"127.0.0.1:{PORT}", "--http", "127.0.0.1:0",
                "--memory", "256MiB", "--journal", "64MiB", "--cores", str(min(os.sched_getaffinity(0))),
                "--remote-store", "s3://bucket/some/prefix", "--remote-endpoint", f"http://127.0.0.1:{S3_PORT}",
                *(word for name in intervals for word in ("--set", f"{name}=200"))]

@@ -38,7 +38,7 @@ class Broker:
             command += ["sasl.enabled.mechanisms=SCRAM-SHA-512", "listener.name.sasl_plaintext.scram-sha-512."
                         "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;"]
         else:
-            command = [BIN, "--data-dir", work / name, "--metrics=off", "--memory=256MiB", "--journal=32MiB"]
+            command = [BIN, "--data-dir", work / name, "--http=off", "--memory=256MiB", "--journal=32MiB"]
             command += [f"--cores={min(os.sched_getaffinity(0))}"]
             command += [f"--listen={it}" for it in listeners] + [f"--set={it}" for it in SETTINGS]
         self.log = work / f"{name}.log"

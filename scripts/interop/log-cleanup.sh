@@ -26,7 +26,7 @@ javac -d "$WORK" -cp "$KAFKA_LIBS/*" "$ROOT/scripts/interop/log-cleanup/LogClean
 # Both brokers check retention and compaction twice per second.
 SETTINGS=(log.retention.check.interval.ms=500 log.cleaner.backoff.ms=500)
 start_ours() {
-  "$BIN" --listen "$OURS" --metrics off --data-dir "$WORK/ours" --memory 256MiB "${SETTINGS[@]/#/--set=}" >>"$WORK/ours.log" 2>&1 &
+  "$BIN" --listen "$OURS" --http off --data-dir "$WORK/ours" --memory 256MiB "${SETTINGS[@]/#/--set=}" >>"$WORK/ours.log" 2>&1 &
   OURS_PID=$!; listens "$OURS" "$OURS_PID"
 }
 start_kafka() {

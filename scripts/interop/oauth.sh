@@ -15,7 +15,7 @@ oauth_broker() {
     'listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required;' \
     listener.name.sasl_plaintext.oauthbearer.sasl.server.callback.handler.class=org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler \
     "$@" >"$dir/server.properties"
-  [ -n "$IS_KAFKA" ] || exec timeout 120 "${BROKER_CMD%% *}" --config "$dir/server.properties" --metrics off --memory 256MiB --journal 64MiB
+  [ -n "$IS_KAFKA" ] || exec timeout 120 "${BROKER_CMD%% *}" --config "$dir/server.properties" --http off --memory 256MiB --journal 64MiB
   java=(java "${JAVA_OPTIONS[@]}" "-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://$dir/jwks.json" -cp "$LIBS/*")
   "${java[@]}" kafka.tools.StorageTool format --standalone -t Q29yZWxvZ0ludGVyb3AwMg -c "$dir/server.properties"
   exec timeout 120 "${java[@]}" kafka.Kafka "$dir/server.properties"

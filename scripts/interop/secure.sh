@@ -9,7 +9,7 @@ secure_start() {
     "$BIN" --node-id $n --controllers "1@127.0.9.1:$port,2@127.0.9.2:$port,3@127.0.9.3:$port" \
       --listen "SSL://127.0.9.$n:$((port + 1))" --tls-cert "$SECURE/node-127.0.9.$n.pem" --tls-ca "$SECURE/ca.pem" \
       --listen "SASL_SSL://127.0.9.$n:$((port + 2))" --scram-users "$SECURE/users" --set sasl.enabled.mechanisms=SCRAM-SHA-512 \
-      --data-dir "$SECURE/$n" --memory 256MiB --journal 32MiB --metrics off --set default.replication.factor=3 \
+      --data-dir "$SECURE/$n" --memory 256MiB --journal 32MiB --http off --set default.replication.factor=3 \
       --set group.initial.rebalance.delay.ms=0 </dev/null >>"$SECURE/$n.log" 2>&1 &
     SECURE_PIDS+=($!); disown
   done

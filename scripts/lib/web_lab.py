@@ -72,7 +72,7 @@ class Broker(contextlib.AbstractContextManager):
 
     def __init__(self, *flags, port=PORT, binary=BROKER, protocol="PLAINTEXT"):
         self.port, self.api = port, Api(port + 2)
-        self.command = [binary, "--listen", f"{protocol}://127.0.0.1:{port}", "--metrics", f"127.0.0.1:{port + 2}", *flags]
+        self.command = [binary, "--listen", f"{protocol}://127.0.0.1:{port}", "--http", f"127.0.0.1:{port + 2}", *flags]
 
     def __enter__(self):
         with contextlib.ExitStack() as cleanup:

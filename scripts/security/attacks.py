@@ -445,7 +445,7 @@ def _(it):
 
 # --- metrics and cluster ports
 def metrics(it, authorization, secure=True):
-    client = it.connect("metrics", it.context() if secure else None)
+    client = it.connect("http", it.context() if secure else None)
     printed = client.raw(f"GET /metrics HTTP/1.1\r\n{authorization}\r\n".encode()).socket.recv(12)
     return printed[9:].decode() if printed.startswith(b"HTTP") else CLOSED
 
@@ -459,7 +459,7 @@ attack("metrics: without TLS", CLOSED, lambda it: metrics(it, BEARER, secure=Fal
 
 @attack("metrics: a slow probe after 40 idle connections", "200")
 def _(it):
-    _silent, probe = [it.connect("metrics") for _ in range(40)], it.connect("metrics", it.context())
+    _silent, probe = [it.connect("http") for _ in range(40)], it.connect("http", it.context())
     time.sleep(0.05)
     return probe.raw(f"GET /live HTTP/1.1\r\n{BEARER}\r\n".encode()).socket.recv(12)[9:].decode()
 
@@ -524,11 +524,11 @@ if FLOOD:
 
 
 # --- audit log
-@attack("audit: unauthenticated connections to the cluster and metrics ports", "CLUSTER METRICS")
+@attack("audit: unauthenticated connections to the cluster and HTTP ports", "CLUSTER HTTP")
 def _(it):
     metrics(it, "Authorization: Bearer Wrong-Secret-6\r\n")
     outcome_of(lambda _: it.connect("nodes").raw(b"GET / HTTP/1.1\r\n\r\n").end(), it)
-    return " ".join(port for port in ("CLUSTER", "METRICS") if eventually(lambda: f'"listener":"{port}"' in it.text("audit"), 5))
+    return " ".join(port for port in ("CLUSTER", "HTTP") if eventually(lambda: f'"listener":"{port}"' in it.text("audit"), 5))
 
 
 @attack("audit: a flood of denials, and log injection", "counted, a change is not lost")

@@ -50,7 +50,7 @@ class Broker:
             "ssl.keystore.type": "PEM", "ssl.keystore.location": folder / f"{certificate}.pem", **more,
         }
         path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-        command = [os.environ["BROKER"], "--config", path, "--cores", "0", "--metrics", "off", "--audit-log", "off"]
+        command = [os.environ["BROKER"], "--config", path, "--cores", "0", "--http", "off", "--audit-log", "off"]
         if name == "kafka":
             java = ["java", "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", os.environ["KAFKA_LIBS"] + "/*"]
             subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 21 + "Q", "-c", path, "--standalone"], check=True, capture_output=True)

@@ -99,7 +99,7 @@ class Lab:
         (folder / "trusted.pem").write_bytes(self.ca.pem)
         self.server = Certificate(folder, "server", self.ca, password=KEY_PASSWORD)
         self.issuer = Issuer(folder / "jwks.json")
-        self.ports = {name: free_port() for name in ("PLAINTEXT", "SSL", "SASL_SSL", "SASL_PLAINTEXT", "nodes", "metrics")}
+        self.ports = {name: free_port() for name in ("PLAINTEXT", "SSL", "SASL_SSL", "SASL_PLAINTEXT", "nodes", "http")}
         (folder / "users").write_text("".join(f"{name}={password}\n" for name, password in PASSWORDS.items()))
         (folder / "metrics").write_text(METRICS_TOKEN)
         (folder / "secret").write_text(b64(os.urandom(32)))
@@ -115,7 +115,7 @@ class Lab:
         }
         (folder / "server.properties").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
         flags = (f"--config server.properties --data-dir data --memory {MEMORY} --journal 64MiB --tls-cert server.pem --tls-ca trusted.pem "
-                 f"--scram-users users --metrics 127.0.0.1:{self.ports['metrics']} --metrics-auth metrics --audit-log audit "
+                 f"--scram-users users --http 127.0.0.1:{self.ports['http']} --metrics-auth metrics --audit-log audit "
                  f"--controllers 1@127.0.0.1:{self.ports['nodes']} --cluster-secret secret")
         environment = {**os.environ, "KEY_PASSWORD": KEY_PASSWORD, "CORELOG_LOG": "debug"}
         self.process = subprocess.Popen([os.environ["BROKER"], *flags.split()], cwd=folder, env=environment, stderr=open(folder / "log", "w"))

@@ -150,9 +150,9 @@ pub struct Serve {
     zero_copy_send: bool,
     /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
     /// (/ready, /live), or off to disable them all [default: 127.0.0.1:9644, if the port is free]
-    #[arg(long, value_name = "HOST:PORT|off")]
-    metrics: Option<String>,
-    /// Whether the --metrics address serves the web console and the admin API. read-only rejects all changes, including
+    #[arg(long, value_name = "HOST:PORT|off", alias = names::HTTP_ALIAS)]
+    http: Option<String>,
+    /// Whether the --http address serves the web console and the admin API. read-only rejects all changes, including
     /// new records [default: on, but beyond loopback only for callers who log in]
     #[arg(long, value_name = "on|read-only|off")]
     console: Option<String>,
@@ -279,8 +279,8 @@ pub struct Settings {
     pub spin: std::time::Duration,
     /// Whether large plaintext socket writes use zero-copy sends.
     pub zero_copy_send: bool,
-    /// Address of the metrics endpoint; `None` if it is disabled.
-    pub metrics: Option<MetricsAddress>,
+    /// Address of the HTTP port; `None` if it is disabled.
+    pub http: Option<HttpAddress>,
     /// The settings of the web console and the admin API.
     pub console: ConsoleConfig,
     /// Whether the operator has accepted data loss with `--accept-loss`. A partition that lost acknowledged records to
@@ -290,13 +290,13 @@ pub struct Settings {
     pub broker_configs: BTreeMap<String, String>,
 }
 
-/// The address of the metrics endpoint.
+/// The address of the HTTP port, which serves the web console, the admin API, the metrics and the probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MetricsAddress {
+pub struct HttpAddress {
     /// The address to bind; port 0 picks a free port.
     pub address: SocketAddr,
-    /// True if this is the default address, because `--metrics` was not given. If the default port is already in use,
-    /// the broker runs without a metrics endpoint.
+    /// True if this is the default address, because `--http` was not given. If the default port is already in use,
+    /// the broker runs without an HTTP port.
     pub is_default: bool,
 }
 
@@ -322,7 +322,7 @@ pub enum ConsoleMode {
     Off,
 }
 
-const DEFAULT_METRICS: &str = "127.0.0.1:9644";
+const DEFAULT_HTTP: &str = "127.0.0.1:9644";
 const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 
@@ -492,19 +492,16 @@ impl Serve {
         if let Some(dir) = self.kraft.metadata_dir.clone().filter(|dir| !self.data_dir.contains(dir)) {
             self.retire_dir.push(dir);
         }
-        let metrics = match self.metrics.as_deref() {
+        let http = match self.http.as_deref() {
             Some("off") => None,
-            given => Some(MetricsAddress {
-                address: resolve(given.unwrap_or(DEFAULT_METRICS))?,
-                is_default: given.is_none(),
-            }),
+            given => {
+                Some(HttpAddress { address: resolve(given.unwrap_or(DEFAULT_HTTP))?, is_default: given.is_none() })
+            }
         };
-        let is_metrics_address =
-            |address: &SocketAddr| address.port() != 0 && metrics.is_some_and(|metrics| metrics.address == *address);
-        if let Some(address) = listeners.iter().map(|it| it.address).find(is_metrics_address) {
-            return Err(format!(
-                "--metrics and --listen both use address {address}; choose another port for --metrics."
-            ));
+        let is_http_address =
+            |address: &SocketAddr| address.port() != 0 && http.is_some_and(|http| http.address == *address);
+        if let Some(address) = listeners.iter().map(|it| it.address).find(is_http_address) {
+            return Err(format!("--http and --listen both use address {address}; choose another port for --http."));
         }
         let console = self.console_config(&listeners)?;
         let cores = |flag: &str, text: &Option<String>| {
@@ -542,7 +539,7 @@ impl Serve {
                 Some("off") => BypassPolicy::Off,
                 Some(size) => BypassPolicy::MinBatch(parse_journal_bypass(size)?),
             },
-            metrics,
+            http,
             console,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
             journal_iops: self.journal_iops,
@@ -569,7 +566,7 @@ impl Serve {
         if let Some(host) = self.console_host.iter().find(|host| !is_name(host.trim())) {
             return Err(format!("--console-host is '{host}'; expected a host name without a scheme or a port."));
         }
-        let own = self.metrics.as_deref().and_then(listeners::parse_address).map(|(host, _)| host);
+        let own = self.http.as_deref().and_then(listeners::parse_address).map(|(host, _)| host);
         let advertised = listeners.iter().map(|listener| listener.advertised.host.as_str());
         let hosts = self.console_host.iter().map(|host| host.trim()).chain(own).chain(advertised).chain(["localhost"]);
         Ok(ConsoleConfig {
@@ -587,7 +584,7 @@ impl Serve {
         }
         let has_addresses = !self.advertise.is_empty()
             || self.controllers.is_some()
-            || self.metrics.as_ref().is_some_and(|it| it != "off");
+            || self.http.as_ref().is_some_and(|it| it != "off");
         if self.container.is_some() && self.insecure && !has_addresses {
             self.listen.push(":9092".to_owned());
             self.advertise.push("localhost:9092".to_owned());
@@ -606,6 +603,9 @@ impl Serve {
         let file = file.unwrap_or_default();
         let mut entries = if self.has_properties_file() { properties::parse(file)? } else { read_toml(file)? };
         self.container.iter().for_each(|container| container.overlay(&mut entries));
+        if let Some(address) = entries.remove(names::HTTP_ALIAS) {
+            entries.entry("http".to_owned()).or_insert(address);
+        }
         let variables = self.environment.flags.clone().into_iter();
         entries.extend(variables.filter(|(flag, _)| !names::NOT_IN_FILE.contains(&flag.as_str())));
         Ok(entries)
@@ -743,7 +743,7 @@ impl Serve {
         let iops =
             |text: String| text.parse().map_err(|_| format!("journal-iops is '{text}'; expected a positive number."));
         fill(&mut self.journal_iops, take("journal-iops").map(iops).transpose()?);
-        fill(&mut self.metrics, take("metrics"));
+        fill(&mut self.http, take("http"));
         fill(&mut self.console, take("console"));
         fill_list(&mut self.console_host, take("console-host"));
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
@@ -892,9 +892,13 @@ const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
 /// A number below `small` that has no unit is rejected, because the user probably forgot the unit. The error message
 /// suggests the two `units`.
 fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
-    let bytes = parse_size(text).map_err(|reason| format!("{flag}: {reason}"))?;
     let number = text.trim();
-    if bytes < small && number.chars().all(|c| c.is_ascii_digit()) {
+    let bytes = parse_size(number)
+        .ok_or_else(|| format!("{flag}: \"{number}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
+    if bytes == 0 {
+        return Err(format!("{flag}: the size \"{number}\" is out of range"));
+    }
+    if bytes < small && !number.ends_with(|c: char| c.is_ascii_alphabetic()) {
         let [one, other] = units;
         return Err(format!(
             "{flag} {number} has no unit, so it means bytes, which is too small; add a unit such as {one} or {other}"
@@ -994,28 +998,18 @@ pub fn check_descriptors(shards: usize, max: usize) -> Result<(), String> {
     ))
 }
 
-/// Parses a size such as `512MiB`, `8GiB`, `2g` or a number of bytes. K, M, G and T are powers of 1024.
+/// The most digits in a size. With more, the arithmetic of parse-size could wrap.
+const MAX_SIZE_DIGITS: usize = 19;
+
+/// Parses a size such as `4096`, `512MiB`, `1.5GiB` or `2g` into bytes. All units are powers of 1024. Returns `None` if
+/// the text is malformed or the size overflows.
 ///
-/// # Errors
-/// If the text is malformed, or the size is zero or overflows.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let text = text.trim();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        _ => return Err(format!("\"{text}\" is not a size; expected a value such as 512MiB or 8GiB")),
-    };
-    let number: u64 =
-        number.parse().map_err(|_| format!("\"{text}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
-    number
-        .checked_mul(1 << shift)
-        .filter(|size| *size > 0)
-        .ok_or_else(|| format!("the size \"{text}\" is out of range"))
+/// The broker's flags, the commands and the HTTP API all read sizes with this function.
+pub fn parse_size(text: &str) -> Option<u64> {
+    if text.bytes().filter(u8::is_ascii_digit).count() > MAX_SIZE_DIGITS {
+        return None;
+    }
+    parse_size::Config::new().with_binary().parse_size(text).ok()
 }
 
 #[cfg(test)]
@@ -1039,13 +1033,11 @@ mod tests {
         let defaults = settings(&[], None).expect("defaults are complete");
         assert_eq!(defaults.listeners, [ListenerConfig::new(Protocol::Plaintext, ([127, 0, 0, 1], 9092).into())]);
         assert_eq!((defaults.node_id, defaults.cores), (1, None));
-        let metrics = |flags: &[&str]| {
-            settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("the metrics address is valid").metrics
-        };
-        let at = |port, is_default| Some(MetricsAddress { address: ([127, 0, 0, 1], port).into(), is_default });
-        assert_eq!(defaults.metrics, at(9644, true));
-        assert_eq!((metrics(&[]), metrics(&["--metrics", "127.0.0.1:3"])), (at(2, false), at(3, false)));
-        assert_eq!(metrics(&["--metrics", "off"]), None);
+        let http = |flags: &[&str]| settings(flags, Some("http = '127.0.0.1:2'")).expect("the address is valid").http;
+        let at = |port, is_default| Some(HttpAddress { address: ([127, 0, 0, 1], port).into(), is_default });
+        assert_eq!(defaults.http, at(9644, true));
+        assert_eq!((http(&[]), http(&["--http", "127.0.0.1:3"])), (at(2, false), at(3, false)));
+        assert_eq!(http(&["--http", "off"]), None);
         let numbered = settings(&["--set", "broker.id=0", "--set", "node.id=0"], None)
             .expect("broker.id and node.id are accepted");
         assert_eq!((numbered.node_id, numbered.broker_configs.is_empty()), (0, true));
@@ -1139,8 +1131,8 @@ mod tests {
         assert!(rejected(&["--listen", "nonsense"]).contains("HOST:PORT"));
         assert!(rejected(&["--console", "yes"]).contains("read-only"));
         assert!(rejected(&["--console-host", "a.example.org:9644"]).contains("without a scheme or a port"));
-        assert!(rejected(&["--metrics", "on"]).contains("HOST:PORT"));
-        assert!(rejected(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
+        assert!(rejected(&["--http", "on"]).contains("HOST:PORT"));
+        assert!(rejected(&["--http", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
         assert!(rejected(&["--set", "num.partitions"]).contains("KEY=VALUE"));
         assert!(rejected(&["--listen", "MINE://127.0.0.1:1"]).contains("listener.security.protocol.map"));
         assert!(rejected(&["--listen", "127.0.0.1:1,127.0.0.1:2"]).contains("Two listeners"));
@@ -1289,10 +1281,31 @@ mod tests {
     #[test]
     fn parses_sizes() {
         for (text, size) in [("512", 512), ("4k", 4096), ("512MiB", 512 << 20), ("8 GiB", 8 << 30), ("1T", 1 << 40)] {
-            assert_eq!(parse_size(text), Ok(size), "{text}");
+            assert_eq!(parse_size(text), Some(size), "{text}");
         }
-        for bad in ["", "GiB", "1.5GiB", "-1", "0", "99999999999T", "1x"] {
-            assert!(parse_size(bad).is_err(), "{bad}");
+        assert_eq!(parse_memory("1.5GB"), Ok(3 << 29));
+        for bad in ["", "GiB", "1,5GiB", "-1", "99999999999T", "1x", "184467440737095516155e-1B"] {
+            assert_eq!(parse_size(bad), None, "{bad}");
         }
+        // A limit of a few bytes would delete every segment.
+        for bad in ["0", "0GiB", "0.9", "90", "1_000", "1e3"] {
+            assert!(parse_max_disk(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn metrics_is_an_alias_of_http_in_flags_variables_and_files() {
+        let port = |flags: &[&str], variables: &[(&str, &str)], file: &str| {
+            let cli = Cli::try_parse_from([&["corelog"], flags].concat()).expect("the flags are valid");
+            let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
+            let serve = cli.serve.with_environment(variables).expect("the variables are valid");
+            serve.settings(Some(file.as_bytes())).expect("the address is valid").http.map(|it| it.address.port())
+        };
+        let alias = ("CORELOG_METRICS", "127.0.0.1:2");
+        assert_eq!(port(&[], &[], "metrics = '127.0.0.1:1'"), Some(1));
+        assert_eq!(port(&[], &[], "metrics = '127.0.0.1:1'\nhttp = 'off'"), None);
+        assert_eq!(port(&[], &[alias], "http = '127.0.0.1:1'"), Some(2));
+        assert_eq!(port(&[], &[alias, ("CORELOG_HTTP", "127.0.0.1:3")], ""), Some(3));
+        assert_eq!(port(&["--metrics", "127.0.0.1:4"], &[("CORELOG_HTTP", "127.0.0.1:3")], ""), Some(4));
     }
 }

@@ -45,7 +45,7 @@ ignoring a setting could weaken security or start a separate cluster. With `--se
 ";
 
 const METRICS_INTRO: &str = "\
-Each node serves these metrics in the Prometheus text format at `/metrics` on the address given by `--metrics`.
+Each node serves these metrics in the Prometheus text format at `/metrics` on the address given by `--http`.
 Values are summed over all cores unless they have a `core` label. Counters by API or error appear after their first
 event. Each histogram has the usual `_bucket`, `_sum` and `_count` series.
 ";

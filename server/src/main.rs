@@ -181,7 +181,7 @@ fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Sec
     let (configs, flags) = (&broker_settings.static_configs, &settings.security);
     let mut security = Security::new(&settings.listeners, configs, flags)?;
     settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
-    settings.metrics.iter().try_for_each(|metrics| security.check_metrics(metrics.address, flags))?;
+    settings.http.iter().try_for_each(|http| security.check_http(http.address, flags))?;
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
     let by_default = (security.has_secured_listener() || has_acls).then_some(Path::new("-"));
     let audit_log = settings.audit_log.as_deref().or(by_default).filter(|path| *path != Path::new("off"));

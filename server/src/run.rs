@@ -244,7 +244,7 @@ fn close(broker: &Broker, connections: &Connections) {
     connections.close_all();
 }
 
-/// Registers the core's statistics with the metrics endpoint and starts its liveness heartbeat.
+/// Registers the core's statistics for the metrics page and starts its liveness heartbeat.
 fn start_heartbeat(io: &Io, shared: &SharedState) {
     shared.stats.lock().expect("the stats lock is not poisoned").insert(io.core(), io.stats().clone());
     shared.start_time_ms.get_or_init(|| io.wall_clock_ms());

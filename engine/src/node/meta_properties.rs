@@ -313,8 +313,10 @@ pub(super) async fn chosen_cluster_id(io: &Io, config: &NodeConfig) -> Result<Op
     Ok(chosen)
 }
 
-/// Returns the directories among `data_dirs` that have no `meta.properties` of Corelog's, although another one lists
-/// their path. A start script may have formatted such a directory with Kafka's tool.
+/// Returns the directories among `data_dirs` that the node has used before and that have been emptied since.
+///
+/// Another directory's `meta.properties` still lists the path of such a directory. Its own `meta.properties` is
+/// missing, or is in Kafka's format because a start script has run `kafka-storage.sh format` on it.
 pub(super) async fn emptied_dirs<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Vec<&'a Path> {
     let (mut used, mut without_file) = (Vec::new(), Vec::new());
     for dir in data_dirs {

@@ -14,7 +14,8 @@ use crate::report::progress::Progress;
 use crate::result::{Cpu, Interval, Measurements, Row, Throughput, per};
 
 const TICK: Duration = Duration::from_millis(250);
-/// A run with more ticks keeps only its per-second series.
+/// Maximum length of the timeline, which has one row per tick. The report of a longer run has no timeline, only the
+/// series with one row per second.
 const MAX_TIMELINE_ROWS: usize = 400;
 
 #[derive(Clone, Copy, Default)]

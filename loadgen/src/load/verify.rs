@@ -102,8 +102,9 @@ impl Verifier {
         Verifier { scratch: Scratch::new(), plain: Vec::new(), failures: Vec::new() }
     }
 
-    /// Verifies the records that the subscription has not seen yet, and returns the failures. Calls `on_record` with
-    /// the stamp and the size of each intact value. [`position_after`] must have accepted `fetched`.
+    /// Verifies the records that the subscription has not seen yet, and returns the failures. For each record that
+    /// is intact, calls `on_record` with the header that loadgen wrote into its value, and the value's size in bytes.
+    /// [`position_after`] must have accepted `fetched`.
     pub(crate) fn verify(
         &mut self,
         subscription: &Subscription,

@@ -35,7 +35,7 @@ class Broker:
         self.binary, self.data, self.log = binary, work / "data", work / "broker.log"
         self.port, self.metrics_port = free_port(), free_port()
         options = subprocess.run([binary, "serve", "--help"], capture_output=True, text=True).stdout
-        self.serves_metrics = "--metrics" in options
+        self.serves_metrics = "--http" in options
         self.process, self.peak_mib, self.incarnations, self.slowest_start = None, 0.0, 0, 0.0
         # Set while the broker accepts connections.
         self.up = threading.Event()
@@ -46,7 +46,7 @@ class Broker:
         # Otherwise a producer's metadata request would recreate a deleted topic with one partition.
         command += ["--set", "auto.create.topics.enable=false"]
         command += ["--set", "log.retention.check.interval.ms=10000", "--set", "log.cleaner.backoff.ms=5000"]
-        command += ["--metrics", f"127.0.0.1:{self.metrics_port}"] if self.serves_metrics else []
+        command += ["--http", f"127.0.0.1:{self.metrics_port}"] if self.serves_metrics else []
         began = time.monotonic()
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([str(word) for word in command], stdout=log, stderr=log)

@@ -1,6 +1,6 @@
 """Samples broker statistics every minute and checks them for leaks and slowdown.
 
-Values come from the broker's metrics endpoint, or from /proc if it has none.
+Values come from the broker's HTTP port, or from /proc if it has none.
 """
 
 import hashlib

@@ -9,7 +9,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: corelog
   podMetricsEndpoints:
-    - port: metrics
+    - port: http
       path: /metrics
       scheme: https
       authorization:

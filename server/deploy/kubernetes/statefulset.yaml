@@ -80,21 +80,21 @@ spec:
               containerPort: 9092
             - name: cluster
               containerPort: 9093
-            - name: metrics
+            - name: http
               containerPort: 9644
           # /live succeeds while the node recovers its data or waits for the other nodes.
           startupProbe:
-            httpGet: {scheme: HTTPS, port: metrics, path: /live}
+            httpGet: {scheme: HTTPS, port: http, path: /live}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 150
           livenessProbe:
-            httpGet: {scheme: HTTPS, port: metrics, path: /live}
+            httpGet: {scheme: HTTPS, port: http, path: /live}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
           readinessProbe:
-            httpGet: {scheme: HTTPS, port: metrics, path: "/ready?in-sync=1"}
+            httpGet: {scheme: HTTPS, port: http, path: "/ready?in-sync=1"}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2

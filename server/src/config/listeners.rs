@@ -8,7 +8,7 @@ use engine::io::uring::canonical_host_name;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 
 use crate::security::listener::{ListenerConfig, Protocol};
-use crate::security::node::METRICS_LISTENER;
+use crate::security::node::HTTP_LISTENER;
 use crate::security::scope::{Configs, Scope};
 
 /// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. The host may be empty.
@@ -63,10 +63,10 @@ pub(super) fn read(
         let (name, mut address) = (name_of(name), resolve(&given)?);
         let is_name =
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-        if !is_name || [CLUSTER_LISTENER, METRICS_LISTENER].contains(&name.as_str()) {
+        if !is_name || [CLUSTER_LISTENER, HTTP_LISTENER].contains(&name.as_str()) {
             return Err(format!(
                 "Invalid listener name \"{name}\"; use only letters, digits, _ and -. The names \
-                 {CLUSTER_LISTENER} and {METRICS_LISTENER} are reserved."
+                 {CLUSTER_LISTENER} and {HTTP_LISTENER} are reserved."
             ));
         }
         if listeners.iter().any(|other| other.name() == name) {

@@ -27,7 +27,7 @@ use crate::quota::{ConnectionRates, SampleWindows};
 use crate::security::audit::Actor;
 use crate::security::caller::Caller;
 use crate::security::listener::Listener;
-use crate::security::node::{METRICS_LISTENER, Security};
+use crate::security::node::{HTTP_LISTENER, Security};
 use crate::security::principal::{ANONYMOUS, principal_of};
 use crate::security::sasl::scram::Login;
 use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
@@ -68,7 +68,7 @@ impl HttpPeer {
     }
 
     pub(crate) fn actor<'a>(&self, principal: Option<&'a str>) -> Actor<'a> {
-        Actor { principal, peer: self.address, listener: METRICS_LISTENER, gateway: None }
+        Actor { principal, peer: self.address, listener: HTTP_LISTENER, gateway: None }
     }
 
     /// Returns true if an eavesdropper cannot read the connection.

@@ -25,7 +25,7 @@ const MAX_RENDER_BYTES: usize = 64 << 20;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiagnosticsRequest {
-    /// The page `/metrics`, also if the broker has no metrics port.
+    /// The page `/metrics`, also if the broker has no HTTP port.
     Metrics,
     /// The most recent log lines of the levels INFO and above.
     Log,

@@ -44,7 +44,7 @@ use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
 use crate::broker::BrokerConfig;
-use crate::config::{ConsoleConfig, ConsoleMode, MetricsAddress, Settings};
+use crate::config::{ConsoleConfig, ConsoleMode, HttpAddress, Settings};
 use crate::gateway::login::HttpPeer;
 use crate::limits::ACCEPT_PAUSE;
 use crate::runtime;
@@ -88,7 +88,7 @@ pub fn start(
     config: &Arc<BrokerConfig>,
     cores: ExternalSender<Message>,
 ) -> Result<Option<String>, String> {
-    let Some(listener) = listen(settings.metrics)? else { return Ok(None) };
+    let Some(listener) = listen(settings.http)? else { return Ok(None) };
     let failed = |error: io::Error| format!("Cannot start the HTTP server: {error}.");
     let (runtime, bound) = (runtime::handle().map_err(failed)?, listener.local_addr().map_err(failed)?);
     let _in_runtime = runtime.enter();
@@ -116,8 +116,8 @@ pub fn start(
     Ok(url)
 }
 
-fn listen(wanted: Option<MetricsAddress>) -> Result<Option<std::net::TcpListener>, String> {
-    let Some(MetricsAddress { address, is_default }) = wanted else { return Ok(None) };
+fn listen(wanted: Option<HttpAddress>) -> Result<Option<std::net::TcpListener>, String> {
+    let Some(HttpAddress { address, is_default }) = wanted else { return Ok(None) };
     #[expect(clippy::disallowed_methods, reason = "the HTTP server has no Io")]
     let listener = std::net::TcpListener::bind(address);
     match listener {
@@ -125,13 +125,13 @@ fn listen(wanted: Option<MetricsAddress>) -> Result<Option<std::net::TcpListener
         Err(error) if is_default => {
             tracing::warn!(
                 "the console and the metrics are disabled: cannot listen on {address} ({error}); choose another address \
-                 with --metrics"
+                 with --http"
             );
             Ok(None)
         }
         Err(error) => Err(format!(
-            "Cannot serve metrics on {address}: {error}. Choose another address with --metrics, or disable \
-             them with --metrics off."
+            "Cannot serve the console and the metrics on {address}: {error}. Choose another address with --http, or \
+             disable them with --http off."
         )),
     }
 }

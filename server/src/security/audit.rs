@@ -70,7 +70,7 @@ pub struct Actor<'a> {
 }
 
 /// A rate-limited handle for writing to the audit log. Each core has its own. One more is shared by the inter-node
-/// listener and the metrics endpoint.
+/// listener and the HTTP port.
 ///
 /// Its methods take times in milliseconds since the Unix epoch.
 #[derive(Default)]

@@ -26,8 +26,8 @@ use super::tls::{self, PeerAuth, Tls};
 use super::tokens::TokenKey;
 use crate::host::{Host, user};
 
-/// The listener name used in config prefixes for the metrics endpoint.
-pub const METRICS_LISTENER: &str = "METRICS";
+/// The listener name of the HTTP port, in config prefixes and in the audit log.
+pub const HTTP_LISTENER: &str = "HTTP";
 
 /// Minimum length of the metrics token or password in bytes. It must be long, because the endpoint does not rate-limit
 /// failed attempts.
@@ -60,7 +60,7 @@ pub struct SecurityConfig {
     pub controller_listener: Option<ControllerListener>,
     /// File with the initial SCRAM users (`--scram-users`).
     pub scram_users: Option<PathBuf>,
-    /// File with the credentials for the metrics endpoint (`--metrics-auth`).
+    /// File with the credentials for reading the metrics (`--metrics-auth`).
     pub metrics_auth: Option<PathBuf>,
     /// The JAAS file that `KAFKA_OPTS` names.
     pub jaas_file: Option<PathBuf>,
@@ -75,9 +75,9 @@ pub struct Security {
     pub token_key: Option<TokenKey>,
     /// Names and passwords of the SCRAM users to create if the cluster has none.
     pub initial_users: Vec<(String, String)>,
-    /// Authentication for the metrics endpoint; `None` if it is open.
+    /// Authentication for reading the metrics; `None` if they are open.
     pub metrics: Option<MetricsAuth>,
-    /// The handle through which the inter-node listener and the metrics endpoint write to the audit log. Each core
+    /// The handle through which the inter-node listener and the HTTP port write to the audit log. Each core
     /// makes its own copy, which is rate-limited separately.
     pub audit: Arc<Audit>,
     /// The TLS state for connections between nodes, if they use configured certificates. `None` otherwise, such as when
@@ -87,7 +87,7 @@ pub struct Security {
     configs: Configs,
 }
 
-/// The TLS and HTTP authentication settings of the metrics endpoint.
+/// The credentials for reading the metrics, and the TLS settings of the HTTP port.
 pub struct MetricsAuth {
     /// TLS for the endpoint; `None` if the node has no certificate.
     pub tls: Option<Tls>,
@@ -255,7 +255,7 @@ impl Security {
     ///
     /// # Errors
     /// If a non-loopback address is not protected by both authentication and TLS, unless `--insecure` is set.
-    pub fn check_metrics(&self, address: SocketAddr, flags: &SecurityConfig) -> Result<(), String> {
+    pub fn check_http(&self, address: SocketAddr, flags: &SecurityConfig) -> Result<(), String> {
         if is_local(address) || flags.is_insecure || self.metrics.as_ref().is_some_and(|auth| auth.tls.is_some()) {
             return Ok(());
         }
@@ -350,7 +350,7 @@ fn check_prefixes(
     controller: Option<&ControllerListener>,
     configs: &Configs,
 ) -> Result<(), String> {
-    let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, METRICS_LISTENER]);
+    let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, HTTP_LISTENER]);
     let served: Vec<String> = served.chain(controller.map(|it| it.name.as_str())).map(listener_prefix).collect();
     // Nodes with different roles may share one configuration file.
     let mapped = configs.get("listener.security.protocol.map").into_iter().flat_map(|map| map.split(','));
@@ -407,8 +407,8 @@ impl MetricsAuth {
                 path.display()
             ));
         }
-        let has_keys = Stores::read(&Scope::for_listener(METRICS_LISTENER, configs))?.keys.is_some();
-        let tls = has_keys.then(|| Tls::new(METRICS_LISTENER, PeerAuth::Disabled, configs)).transpose()?;
+        let has_keys = Stores::read(&Scope::for_listener(HTTP_LISTENER, configs))?.keys.is_some();
+        let tls = has_keys.then(|| Tls::new(HTTP_LISTENER, PeerAuth::Disabled, configs)).transpose()?;
         Ok(MetricsAuth { tls, scheme, hash: Sha256.hash(sent.as_bytes()) })
     }
 

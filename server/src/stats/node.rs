@@ -1,4 +1,4 @@
-//! Reads the statistics of cores and directories, for both the metrics endpoint and CorelogNodeStats.
+//! Reads the statistics of cores and directories, for both the metrics page and CorelogNodeStats.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

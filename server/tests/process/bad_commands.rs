@@ -88,7 +88,7 @@ fn partial_work_exits_with_3_and_names_the_rest() {
     let acls = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
                 allow.everyone.if.no.acl.found=true\n";
     write_file(&folder, "server.properties", acls);
-    let broker = start(&folder, "--config server.properties --listen 127.0.0.1:0 --metrics off").expect("it starts");
+    let broker = start(&folder, "--config server.properties --listen 127.0.0.1:0 --http off").expect("it starts");
     let cli = Cli::new(broker.address);
     for topic in ["a", "b", "c"] {
         cli.ok(&format!("topic create {topic}"));

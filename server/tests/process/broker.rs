@@ -79,10 +79,7 @@ impl Broker {
     /// Starts a broker with `CORELOG_FAULT` set to `faults`. Returns an error if it exits before listening.
     pub(crate) fn start(folder: &Folder, faults: &str) -> Result<Broker, Exited> {
         let mut command = command(folder);
-        Broker::spawn(
-            folder,
-            command.args(["--listen", "127.0.0.1:0", "--metrics", "off"]).env("CORELOG_FAULT", faults),
-        )
+        Broker::spawn(folder, command.args(["--listen", "127.0.0.1:0", "--http", "off"]).env("CORELOG_FAULT", faults))
     }
 
     pub(crate) fn spawn(folder: &Folder, command: &mut Command) -> Result<Broker, Exited> {

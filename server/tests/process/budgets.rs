@@ -12,7 +12,7 @@ use engine::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder};
 use crate::client::{Client, produce_request};
-use crate::metrics::{get, metrics_address};
+use crate::metrics::{get, http_address};
 
 const VERSION: i16 = 12;
 
@@ -22,7 +22,7 @@ pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTr
     let mut costs = BTreeMap::new();
     let mut add = |sign: f64| {
         for log in logs {
-            for (name, count) in get(metrics_address(log), "/costs").1.lines().filter_map(|line| line.split_once(' ')) {
+            for (name, count) in get(http_address(log), "/costs").1.lines().filter_map(|line| line.split_once(' ')) {
                 *costs.entry(name.to_owned()).or_default() +=
                     sign * count.parse::<f64>().expect("a count") / units as f64;
             }
@@ -39,7 +39,7 @@ fn start(folder: &Folder) -> Broker {
     let cpu = engine::io::uring::inherited_cpus()[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &format!("{cpu},{cpu}"), "--memory", "512MiB", "--journal", "128MiB"]);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
     Broker::spawn(folder, &mut command).expect("the broker starts")
 }
 

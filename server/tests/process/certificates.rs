@@ -2,7 +2,7 @@
 //! kind of store and certificate.
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use corelog::security::tls::{PeerAuth, Tls};
@@ -56,37 +56,57 @@ fn pkcs12_and_jks_stores_are_used_and_reloaded() {
     assert!(message.contains("-extfile"), "{message}");
 }
 
+/// Returns the broker's log after its first attempt to fetch the keys from a server that uses `keystore` and sends
+/// `response`. The server then keeps the connection open. The broker trusts the CA of the fixtures if `has_truststore`.
+fn fetch_jwks(keystore: &str, has_truststore: bool, response: &str) -> String {
+    let configs = [("ssl.keystore.location".to_owned(), format!("{FIXTURES}/{keystore}"))].into();
+    let tls = Tls::new("JWKS", PeerAuth::Disabled, &configs).expect("the keystore is valid").config();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("the listener is bound");
+    let response = response.to_owned();
+    std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept()?;
+        let mut session = rustls::ServerConnection::new(tls).expect("a session");
+        let mut stream = rustls::Stream::new(&mut session, &mut socket);
+        stream.read_exact(&mut [0; 3])?;
+        stream.write_all(response.as_bytes())?;
+        std::io::copy(&mut stream, &mut std::io::sink())
+    });
+    let folder = Folder::new(&format!("certificates-jwks-{}", address.port()));
+    let truststore = format!("ssl.truststore.location=\"{FIXTURES}/trust.p12\" ssl.truststore.password=store-secret");
+    let options = if has_truststore { truststore.as_str() } else { "" };
+    let properties = format!(
+        "listeners=SASL_PLAINTEXT://127.0.0.1:0\nsasl.enabled.mechanisms=OAUTHBEARER\n\
+         sasl.oauthbearer.expected.issuer=a\nsasl.oauthbearer.expected.audience=b\n\
+         sasl.oauthbearer.jwks.endpoint.url=https://{address}/\n\
+         listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config=OAuthBearerLoginModule required {options};"
+    );
+    write_file(&folder, "server.properties", &properties);
+    let broker = start(&folder, "--config server.properties").expect("the broker starts");
+    broker.await_log("cannot refresh the OAuth signing keys");
+    broker.log()
+}
+
 #[test]
 fn jwks_endpoint_is_verified_with_the_truststore_of_the_login_module() {
-    // Returns the broker's log after its first attempt to fetch the keys from a server that uses `keystore`.
-    let fetch = |keystore: &str| {
-        let configs = [("ssl.keystore.location".to_owned(), format!("{FIXTURES}/{keystore}"))].into();
-        let tls = Tls::new("JWKS", PeerAuth::Disabled, &configs).expect("the keystore is valid").config();
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address = listener.local_addr().expect("the listener is bound");
-        std::thread::spawn(move || {
-            let (mut socket, _) = listener.accept()?;
-            let mut session = rustls::ServerConnection::new(tls).expect("a session");
-            let mut stream = rustls::Stream::new(&mut session, &mut socket);
-            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")?;
-            std::io::copy(&mut stream, &mut std::io::sink())
-        });
-        let folder = Folder::new("certificates-jwks");
-        let properties = format!(
-            "listeners=SASL_PLAINTEXT://127.0.0.1:0\nsasl.enabled.mechanisms=OAUTHBEARER\n\
-             sasl.oauthbearer.expected.issuer=a\nsasl.oauthbearer.expected.audience=b\n\
-             sasl.oauthbearer.jwks.endpoint.url=https://{address}/\n\
-             listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config=OAuthBearerLoginModule required \
-             ssl.truststore.location=\"{FIXTURES}/trust.p12\" ssl.truststore.password=store-secret;"
-        );
-        write_file(&folder, "server.properties", &properties);
-        let broker = start(&folder, "--config server.properties").expect("the broker starts");
-        broker.await_log("cannot refresh the OAuth signing keys");
-        broker.log()
-    };
     // The first message shows that the document has arrived.
-    for (keystore, words) in [("server.pem", "is not a JWKS"), ("v1.pem", "-extfile")] {
-        let log = fetch(keystore);
+    for (keystore, has_truststore, words) in
+        [("server.pem", true, "is not a JWKS"), ("v1.pem", true, "-extfile"), ("server.pem", false, "certificate")]
+    {
+        let log = fetch_jwks(keystore, has_truststore, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}");
+        assert!(log.lines().any(|line| line.contains("cannot refresh") && line.contains(words)), "{log}");
+    }
+}
+
+#[test]
+fn jwks_fetch_follows_no_redirect_and_is_limited_in_size_and_time() {
+    let endless = format!("HTTP/1.1 200 OK\r\n\r\n{}", " ".repeat(2 << 20));
+    for (response, words) in [
+        ("HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n", "status is 302"),
+        (endless.as_str(), "larger than the limit"),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{", "timed out"),
+    ] {
+        let log = fetch_jwks("server.pem", true, response);
         assert!(log.contains(words), "{log}");
     }
 }

@@ -76,7 +76,7 @@ impl Cluster {
         let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
         let mut command = command(&self.folders[number as usize]);
         let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
-        command.args(["--metrics", "127.0.0.1:0"]).args(flags);
+        command.args(["--http", "127.0.0.1:0"]).args(flags);
         if !flags.contains(&"--listen") {
             command.args(["--listen", &format!("{protocol}{}", self.client_address(number))]);
         }

@@ -14,7 +14,7 @@ fn variables_configure_the_broker_and_its_tools() {
     let mut command = command(&folder);
     command.env("CORELOG_CONFIG", folder.path("a.toml")).envs([
         ("CORELOG_NODE_ID", "7"),
-        ("CORELOG_METRICS", "off"),
+        ("CORELOG_HTTP", "off"),
         ("CORELOG_MEMORY", "1KiB"),
         ("CORELOG_DATADIR", "x"),
         ("CORELOG_NUM_PARTITIONS", "3"),
@@ -49,7 +49,7 @@ fn checking_a_valid_configuration_changes_nothing() {
     let folder = Folder::new("check-valid");
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = occupied.local_addr().expect("the listener has an address");
-    let (status, log) = check(&folder, "a.toml", &format!("metrics = '{address}'\naudit-log = 'audit'"));
+    let (status, log) = check(&folder, "a.toml", &format!("http = '{address}'\naudit-log = 'audit'"));
     assert!(status == Some(0) && log.contains("the configuration is valid"), "{log}");
     assert_eq!(fs::read_dir(folder.path("")).expect("the folder exists").count(), 1);
 }

@@ -33,7 +33,7 @@ fn start_under(folder: &Folder, limit: &str) -> Result<Broker, Exited> {
     let broker = command(folder);
     let mut limited = Command::new("sh");
     limited.args(["-c", &format!("{limit}; exec \"$0\" \"$@\"")]).arg(broker.get_program());
-    limited.args(broker.get_args()).args(["--listen", "127.0.0.1:0", "--metrics", "off"]);
+    limited.args(broker.get_args()).args(["--listen", "127.0.0.1:0", "--http", "off"]);
     limited.env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());
     Broker::spawn(folder, &mut limited)
 }

@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::cli::Cli;
 use crate::client::{Client, TOPIC};
-use crate::metrics::{get, metrics_address};
+use crate::metrics::{get, http_address};
 
 /// Starts a broker with a topic of two partitions. The first has ten records, whose timestamps are their offsets in
 /// seconds.
 fn start(folder: &Folder, settings: &[&str]) -> (Broker, Client, Cli) {
     let mut command = command(folder);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]);
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
     let all = ["group.initial.rebalance.delay.ms=0", "offsets.topic.num.partitions=2"].iter().chain(settings);
     command.args(all.flat_map(|setting| ["--set", setting]));
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
@@ -71,7 +71,7 @@ fn offsets_are_previewed_moved_copied_and_deleted() {
     let list = cli.ok("group list");
     assert_eq!(words(&list)[0], ["GROUP", "TYPE", "STATE", "MEMBERS", "LAG", "AGE", "TOPICS"]);
     assert_eq!(words(&list)[1][..5], ["backup", "classic", "Empty", "0", "8"]);
-    let metrics = metrics_address(&broker.log());
+    let metrics = http_address(&broker.log());
     let sample = "corelog_group_lag_records{group=\"backup\",topic=\"t\"} 8\n";
     await_some("the lag is exported", || get(metrics, "/metrics").1.contains(sample).then_some(()));
     assert_eq!(cli.json("group describe backup --sample 10ms")["trend"], json!({ "direction": "steady" }));
@@ -239,7 +239,7 @@ fn partitions_without_a_commit_are_shown() {
     assert!(described.contains("lag 3 records") && described.contains("10 older records not started"), "{described}");
     assert_eq!(words(&described)[2][..6], ["t", "0", "-", "13", "3", "10"]);
     assert_eq!(words(&cli.ok("group list"))[1][..6], ["billing", "classic", "Empty", "0", "3", "10"]);
-    let metrics = metrics_address(&broker.log());
+    let metrics = http_address(&broker.log());
     let samples = [
         "corelog_group_lag_records{group=\"billing\",topic=\"t\"} 3\n",
         "corelog_group_not_started_records{group=\"billing\",topic=\"t\"} 10\n",

@@ -39,7 +39,7 @@ fn doctor_fails_under_limits_that_prevent_a_start() {
 #[test]
 fn helper_threads_avoid_the_shard_if_there_is_another_cpu() {
     let folder = Folder::new("helper-threads");
-    let flags = ["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0", "--audit-log", "-"];
+    let flags = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--audit-log", "-"];
     let broker = Broker::spawn(&folder, command(&folder).args(flags)).expect("the broker starts");
     let cpus_of = |name: &str| {
         let threads = fs::read_dir(format!("/proc/{}/task", broker.id())).ok()?.flatten();

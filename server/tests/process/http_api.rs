@@ -44,8 +44,8 @@ fn http_address(log: &str) -> SocketAddr {
 /// Starts broker 0, with its HTTP port on loopback unless `flags` say otherwise. Returns a client without credentials.
 fn start(folder: &Folder, flags: &str, properties: &str) -> (Broker, Http) {
     write_file(folder, "server.properties", &format!("{COORDINATOR_PROPERTIES}{properties}"));
-    let metrics = if flags.contains("--metrics ") { "" } else { " --metrics 127.0.0.1:0" };
-    let broker = security::start(folder, &format!("--config server.properties --node-id 0 {flags}{metrics}"));
+    let http = if flags.contains("--http ") { "" } else { " --http 127.0.0.1:0" };
+    let broker = security::start(folder, &format!("--config server.properties --node-id 0 {flags}{http}"));
     let broker = broker.unwrap_or_else(|log| panic!("the broker did not start: {log}"));
     let http = Http::new(([127, 0, 0, 1], http_address(&broker.log()).port()).into());
     (broker, http)

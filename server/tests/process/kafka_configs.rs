@@ -126,7 +126,7 @@ impl Nodes {
         let text = text.replace("{id}", &id.to_string()).replace(SAMPLE_DIR, root.to_str().unwrap());
         let core = engine::io::uring::inherited_cpus()[0].to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
-        command.args(["--cores", &core, "--memory", "64MiB", "--journal", "32MiB", "--metrics", "off"]);
+        command.args(["--cores", &core, "--memory", "64MiB", "--journal", "32MiB", "--http", "off"]);
         command.env_clear().env("STRIMZI_BROKER_ID", id.to_string()).current_dir(&root).stdin(Stdio::null());
         if text.starts_with(|first: char| first.is_ascii_uppercase()) {
             self.write(id, "corelog.toml", "data-dir = 'image-default'");

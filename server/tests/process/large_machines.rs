@@ -16,7 +16,7 @@ fn start(folder: &Folder, launcher: &str, shards: usize, flags: &[&str]) -> Resu
     let cores = vec![inherited_cpus()[0].to_string(); shards].join(",");
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{launcher} \"$0\" \"$@\""), env!("CARGO_BIN_EXE_corelog")]);
-    command.args(["--cores", &cores, "--listen", "127.0.0.1:0", "--metrics", "off"]).args(flags);
+    command.args(["--cores", &cores, "--listen", "127.0.0.1:0", "--http", "off"]).args(flags);
     command.arg("--data-dir").arg(folder.data()).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG");
     Broker::spawn(folder, command.stdin(Stdio::null()))
 }

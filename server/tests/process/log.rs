@@ -22,7 +22,7 @@ const CONNECTIONS: usize = 2_000;
 fn stalled_log_reader_does_not_block_clients() {
     let folder = Folder::new("log");
     let mut command = command(&folder);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "off"]).env("CORELOG_LOG", "trace");
+    command.args(["--listen", "127.0.0.1:0", "--http", "off"]).env("CORELOG_LOG", "trace");
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the broker's binary runs");
     let mut log = BufReader::new(child.stderr.take().expect("stderr is piped"));
     let address = loop {

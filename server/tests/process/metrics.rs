@@ -8,17 +8,17 @@ use std::path::Path;
 use super::broker::{Broker, Folder, await_some, command};
 use super::client::Client;
 
-/// Starts a broker with metrics enabled. Returns it and the metrics address.
+/// Starts a broker with metrics enabled. Returns it and the HTTP address.
 pub(crate) fn start_with_metrics(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
     let mut command = command(folder);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).args(flags);
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]).args(flags);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
-    let address = metrics_address(&broker.log());
+    let address = http_address(&broker.log());
     (broker, address)
 }
 
-pub(crate) fn metrics_address(log: &str) -> SocketAddr {
-    let (_, rest) = log.split_once("metrics on http://").expect("the log has the metrics address");
+pub(crate) fn http_address(log: &str) -> SocketAddr {
+    let (_, rest) = log.split_once("metrics on http://").expect("the log has the HTTP address");
     rest.split_once('/').expect("a path").0.parse().expect("an address")
 }
 
@@ -207,23 +207,23 @@ fn only_the_status_of_probes_is_served_without_the_token() {
 }
 
 #[test]
-fn explicit_metrics_port_in_use_fails_startup() {
+fn explicit_http_port_in_use_fails_startup() {
     let folder = Folder::new("metrics-port");
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = occupied.local_addr().expect("the listener has an address").to_string();
     let mut command = command(&folder);
-    let ended = Broker::spawn(&folder, command.args(["--listen", "127.0.0.1:0", "--metrics", &address]));
-    let Err(ended) = ended else { panic!("the broker started although its metrics port is in use") };
+    let ended = Broker::spawn(&folder, command.args(["--listen", "127.0.0.1:0", "--http", &address]));
+    let Err(ended) = ended else { panic!("the broker started although its HTTP port is in use") };
     assert!(
-        ended.failed_cleanly() && ended.log.contains(&address) && ended.log.contains("--metrics off"),
+        ended.failed_cleanly() && ended.log.contains(&address) && ended.log.contains("--http off"),
         "{}",
         ended.log
     );
 }
 
-/// If the default metrics port is in use, by this test or another broker, the broker runs without metrics.
+/// If the default HTTP port is in use, by this test or another broker, the broker runs without metrics.
 #[test]
-fn default_metrics_port_in_use_only_warns() {
+fn default_http_port_in_use_only_warns() {
     let folder = Folder::new("metrics-default");
     let occupied = TcpListener::bind("127.0.0.1:9644");
     let mut command = command(&folder);

@@ -11,7 +11,7 @@ use engine::version::Version;
 use crate::broker::{await_some, terminate};
 use crate::client::TOPIC;
 use crate::cluster::{Cluster, is_healthy, with_one_electable_replica};
-use crate::metrics::{get, metrics_address};
+use crate::metrics::{get, http_address};
 
 const IN_SYNC: &str = "/ready?in-sync=1";
 const AUTOMATIC: [&str; 2] = ["--set", "controller.auto.replace.disk=true"];
@@ -31,7 +31,7 @@ impl Cluster {
     }
 
     fn probe(&self, number: u8, path: &str) -> (u16, String) {
-        get(metrics_address(&self.log(number)), path)
+        get(http_address(&self.log(number)), path)
     }
 
     fn await_in_sync(&mut self, number: u8) {

@@ -40,7 +40,7 @@ impl Node {
         let cores: Vec<String> = cpus.iter().cycle().take(shards).map(usize::to_string).collect();
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.args(["--cores", &cores.join(","), "--memory", &format!("{memory_mib}MiB")]);
-        command.args(["--listen", "127.0.0.1:0", "--metrics", "off", "--data-dir"]).arg(folder.data());
+        command.args(["--listen", "127.0.0.1:0", "--http", "off", "--data-dir"]).arg(folder.data());
         command.env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());
         let broker = Broker::spawn(&folder, &mut command).expect("the broker starts");
         let configs = configs.iter().chain(&[("max.message.bytes", "104857600")]);

@@ -19,7 +19,7 @@ fn start(folder: &Folder, jaas: &str, properties: &str) -> Result<Broker, String
     write_file(folder, "server.properties", &format!("{base}{properties}"));
     write_file(folder, "jaas.conf", jaas);
     let mut command = command(folder);
-    command.current_dir(folder.path("")).args(["--config", "server.properties", "--metrics", "off"]);
+    command.current_dir(folder.path("")).args(["--config", "server.properties", "--http", "off"]);
     command.env("KAFKA_OPTS", "-Xmx1g -Djava.security.auth.login.config=jaas.conf -Dnum.partitions=x");
     Broker::spawn(folder, &mut command).map_err(|exited| exited.log)
 }

@@ -145,7 +145,7 @@ fn a_decommissioned_node_exits_successfully_at_every_start() {
 fn changes_need_alter_on_the_cluster_and_are_audited() {
     let folder = Folder::new("operations-acls");
     let mut command = command(&folder);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "off", "--audit-log"]).arg(folder.path("audit"));
+    command.args(["--listen", "127.0.0.1:0", "--http", "off", "--audit-log"]).arg(folder.path("audit"));
     command.args(["--set", "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"]);
     command.args(["--set", "allow.everyone.if.no.acl.found=true"]);
     let broker = Broker::spawn(&folder, &mut command).expect("the broker starts");

@@ -34,8 +34,8 @@ pub(crate) fn write_file(folder: &Folder, name: &str, text: &str) {
 pub(crate) fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
     let mut command = command(folder);
     command.current_dir(folder.path("")).args(flags.split(' '));
-    if !flags.contains("--metrics ") {
-        command.args(["--metrics", "off"]);
+    if !flags.contains("--http ") {
+        command.args(["--http", "off"]);
     }
     Broker::spawn(folder, &mut command).map_err(|ended| ended.log)
 }
@@ -66,7 +66,7 @@ fn insecure_configurations_are_rejected() {
         ("--tls-ca ca.pem".to_owned(), "no listener uses TLS"),
         (format!("{tls} node-a.pem --set listener.name.SSL.ssl.client.auth=required"), "listener.name.ssl."),
         (format!("{tls} node-a.pem --set listener.name.ssl.super.users=User:a"), "applies to all listeners"),
-        ("--metrics 0.0.0.0:1".to_owned(), "--metrics-auth"),
+        ("--http 0.0.0.0:1".to_owned(), "--metrics-auth"),
         ("--listen SSL://127.0.0.1:0".to_owned(), "corelog cert"),
         (format!("{tls} store.p12"), "keytool -importkeystore"),
         (format!("{tls} ca.pem"), "has no private key"),
@@ -128,14 +128,7 @@ fn a_directory_as_the_remote_store_is_private() {
     let broker = command(&folder);
     let mut shell = Command::new("sh");
     shell.args(["-c", "umask 022 && exec \"$0\" \"$@\""]).arg(broker.get_program()).args(broker.get_args());
-    shell.args([
-        "--listen",
-        "127.0.0.1:0",
-        "--metrics",
-        "off",
-        "--remote-store",
-        &format!("file://{}", store.display()),
-    ]);
+    shell.args(["--listen", "127.0.0.1:0", "--http", "off", "--remote-store", &format!("file://{}", store.display())]);
     let _broker = Broker::spawn(&folder, &mut shell).expect("the broker starts");
     let mode = await_some("an entry in the store", || {
         Some(fs::read_dir(&store).ok()?.next()?.ok()?.metadata().ok()?.permissions().mode())

@@ -32,10 +32,10 @@ pub(crate) fn config_with_secret(folder: &Folder) -> String {
     folder.path("secret.properties").display().to_string()
 }
 
-/// Starts a single broker without a metrics port.
+/// Starts a single broker without an HTTP port.
 pub(crate) fn single_broker(folder: &Folder, flags: &[[&str; 2]]) -> Broker {
     let mut command = command(folder);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "off", "--node-id", "0"]).args(flags.concat());
+    command.args(["--listen", "127.0.0.1:0", "--http", "off", "--node-id", "0"]).args(flags.concat());
     command.args(["--set", "transaction.state.log.num.partitions=2", "--set", "offsets.topic.num.partitions=2"]);
     Broker::spawn(folder, &mut command).expect("the broker starts")
 }

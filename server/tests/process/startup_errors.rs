@@ -37,7 +37,7 @@ fn bind_is_retried_while_port_is_in_use() {
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = occupied.local_addr().expect("the listener has an address");
     let mut command = command(&folder);
-    command.args(["--listen", &address.to_string(), "--metrics", "off"]);
+    command.args(["--listen", &address.to_string(), "--http", "off"]);
     let has_tried = || fs::read_to_string(folder.path("log")).is_ok_and(|log| log.contains("in use"));
     let started = thread::scope(|scope| {
         scope.spawn(move || {

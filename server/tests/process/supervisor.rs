@@ -70,7 +70,7 @@ impl ServiceManager {
 fn systemd_is_notified_of_each_phase() {
     let folder = Folder::new("notify");
     let mut command = command(&folder);
-    let systemd = ServiceManager::new("single", command.args(["--listen", "127.0.0.1:0", "--metrics", "off"]));
+    let systemd = ServiceManager::new("single", command.args(["--listen", "127.0.0.1:0", "--http", "off"]));
     let broker = Broker::spawn(&folder, &mut command).expect("the broker starts");
     let messages = systemd.receive_until("READY=1");
     assert!(messages.starts_with("STATUS=Recovering data\nREADY=1"), "{messages}");
@@ -85,7 +85,7 @@ fn a_node_that_waits_for_other_voters_is_not_reported_as_ready() {
     let folder = Folder::new("notify-bootstrap");
     let port = 20_000 + std::process::id() % 2_000;
     let mut command = command(&folder);
-    command.args(["--node-id", "1", "--listen", &format!("127.78.0.1:{port}"), "--metrics", "off"]);
+    command.args(["--node-id", "1", "--listen", &format!("127.78.0.1:{port}"), "--http", "off"]);
     command.args(["--controllers", &format!("1@127.78.0.2:{port},2@127.78.0.3:{port}")]);
     let systemd = ServiceManager::new("voter", &mut command);
     let log = fs::File::create(folder.path("log")).expect("the folder is writable");

@@ -168,7 +168,7 @@ pub enum Reason {
     TopicSpread,
     /// The brokers held unequal numbers of replicas.
     Replicas,
-    /// The brokers were the preferred leaders of unequal numbers of partitions. Only the order of the replicas changes.
+    /// Some brokers were the preferred leader of more partitions than others. The move only reorders the replicas.
     Leaders,
     /// A replica was on the broker to evacuate.
     Evacuation,

@@ -1183,7 +1183,7 @@ impl Log {
                 let end = rest.as_ref().map_or(from, |rest| rest.end_offset);
                 assert!(
                     from <= end && end <= at,
-                    "the re-appended batches must lie between the segments' new end and the truncation offset"
+                    "a truncation at offset {at} cuts the segments at {from}, but the kept batches end at {end}"
                 );
                 journal.append(self.entry(EntryKind::Truncate, from, end, 0), &[], |_| {});
                 self.truncate_segments(below);

@@ -64,7 +64,7 @@ pub(super) struct Queues {
     pub(crate) remaining: u64,
     /// The number of arrivals that are not in a batch yet.
     pub(crate) unsent: usize,
-    /// When a closed loop stops creating arrivals.
+    /// The time at which a producer without a target rate (a closed loop) stops generating records.
     pub(crate) end: Instant,
     /// The number of batches that are in flight or await a retry.
     unacknowledged: usize,

@@ -59,7 +59,7 @@ def measure(c, broker, wait_ms):
 
 def two(c):
     metrics = f"127.0.0.1:{free_port()}"
-    broker = c.start(flags=("--metrics", metrics))
+    broker = c.start(flags=("--http", metrics))
     # Exclude the tail cache, which is expected to keep newly produced records.
     kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
     c.client(broker).create("t", 8)
@@ -85,7 +85,7 @@ def two(c):
 
 def gone(c):
     metrics = f"127.0.0.1:{free_port()}"
-    broker = c.start(flags=("--metrics", metrics))
+    broker = c.start(flags=("--http", metrics))
     # Exclude the tail cache, which is expected to keep the other clients' records.
     kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
     client = c.client(broker)

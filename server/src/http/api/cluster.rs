@@ -90,7 +90,9 @@ pub(super) fn clients(call: &Call, query: ClientQuery, (): ()) -> ApiResult<Page
     let mut list = call.admin().clients(node, usize::MAX, |it| {
         query.matches(&[&it.client_id, &it.principal, &it.address, &it.software_name])
     })?;
-    list.warnings.extend((list.omitted > 0).then(|| format!("{} less busy connections are left out.", list.omitted)));
+    if list.omitted > 0 {
+        list.warnings.push(format!("Only the busiest connections are listed. Not shown: {}.", list.omitted));
+    }
     let key = |NodeClient { node_id, connection: it }: &NodeClient| {
         (Reverse(it.request_bytes + it.response_bytes), *node_id, it.core, it.connection_id)
     };

@@ -4,6 +4,8 @@
 //! fetch keeps the previous keys. Cores never wait for a fetch: a token with an unknown key is rejected and triggers an
 //! early refresh.
 
+use std::error::Error;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +13,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey};
+use reqwest::Url;
+use reqwest::redirect::Policy;
 use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
-use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::security::scope::{Configs, Scope};
 use crate::security::stores::{MAX_FILE_BYTES, Stores, read_file};
@@ -25,7 +28,7 @@ const MAX_KEYS: usize = 256;
 /// Maximum number of signing keys tried to verify an OAuth token that has no key id. Limits the CPU time that an
 /// unauthenticated client can consume.
 const MAX_KEYS_TRIED: usize = 8;
-/// Timeout for fetching the JWKS over HTTP.
+/// Time limit for fetching the JWKS over HTTP, from the DNS lookup to the end of the body.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A listener's cached token signing keys and their source. Shared by all cores.
@@ -42,7 +45,7 @@ pub struct Jwks {
 enum Source {
     File(PathBuf),
     /// An HTTP(S) URL, with the truststore configs for its server. Without a truststore, the system's CAs are used.
-    Url(Uri, Configs),
+    Url(Url, Configs),
 }
 
 struct Key {
@@ -59,8 +62,8 @@ impl Jwks {
         let source = match url.strip_prefix("file:") {
             Some(path) => Source::File(path.strip_prefix("//").unwrap_or(path).into()),
             None => {
-                let url = url.parse().ok().filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")));
-                if url.as_ref().and_then(Uri::authority).is_some_and(|it| it.as_str().contains('@')) {
+                let url = url.parse().ok().filter(|url: &Url| matches!(url.scheme(), "http" | "https"));
+                if url.as_ref().is_some_and(|url| !url.username().is_empty() || url.password().is_some()) {
                     return Err("sasl.oauthbearer.jwks.endpoint.url is visible to admin clients; remove the user and \
                          password from the URL"
                         .to_owned());
@@ -94,7 +97,7 @@ impl Jwks {
     /// Returns true if the OAuth signing keys come from a remote host over plain HTTP, where an attacker could replace
     /// them.
     pub fn is_insecure(&self) -> bool {
-        matches!(&self.source, Source::Url(url, _) if url.scheme_str() == Some("http") && !is_local(url))
+        matches!(&self.source, Source::Url(url, _) if url.scheme() == "http" && !is_local(url))
     }
 
     /// Returns true if the OAuth signing keys should be reloaded early, and clears that flag. The flag is set when a
@@ -176,8 +179,8 @@ impl Key {
     }
 }
 
-fn is_local(url: &Uri) -> bool {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+fn is_local(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
@@ -186,26 +189,60 @@ fn ca_certificates(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, St
     ca_certificates.map_err(|reason| format!("cannot load the truststore in the JAAS options of OAUTHBEARER: {reason}"))
 }
 
-/// Downloads `url`. Redirects are not followed, because they could lead to a URL without TLS.
-fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
-    let roots: Vec<_> = ca_certificates(trusted)?.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-    let proxy = ureq::Proxy::try_from_env().filter(|_| !is_local(url));
-    let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
-        .proxy(proxy)
-        .max_redirects(0)
-        .timeout_global(Some(FETCH_TIMEOUT));
-    let body = config
-        .build()
-        .new_agent()
-        .get(url)
-        .call()
-        .and_then(|mut response| response.body_mut().with_config().limit(MAX_FILE_BYTES).read_to_vec());
-    body.map_err(|error| {
-        let reason = describe_io_error(&error.into_io());
-        format!("cannot fetch the JWKS from {}: {reason}", url.host().unwrap_or_default())
-    })
+/// Downloads `url`, and blocks the calling thread for at most [`FETCH_TIMEOUT`].
+fn get(url: &Url, trusted: &Configs) -> Result<Vec<u8>, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(ca_certificates(trusted)?);
+    // A hung remote store can hold all blocking threads of the shared runtime, which DNS lookups need too.
+    let body =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Box::from).and_then(|runtime| {
+            let body = runtime.block_on(download(url, roots));
+            // Dropping the runtime would wait for a DNS lookup that has timed out.
+            runtime.shutdown_background();
+            body
+        });
+    let host = url.host_str().unwrap_or_default();
+    body.map_err(|error| format!("cannot fetch the JWKS from {host}: {}", describe_cause(&*error)))
+}
+
+/// Requests `url`, trusting only the CAs in `roots`. A remote host is reached through the proxy of the environment.
+/// Redirects are not followed, because they could lead to a URL without TLS.
+async fn download(url: &Url, roots: RootCertStore) -> Result<Vec<u8>, Box<dyn Error>> {
+    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let mut builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .http1_only()
+        .user_agent("corelog")
+        .redirect(Policy::none())
+        .timeout(FETCH_TIMEOUT);
+    if is_local(url) {
+        builder = builder.no_proxy();
+    }
+    let mut response = builder.build()?.get(url.clone()).send().await?;
+    if !response.status().is_success() {
+        return Err(format!("the HTTP status is {}; expected 200 OK", response.status()).into());
+    }
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        if (body.len() + chunk.len()) as u64 > MAX_FILE_BYTES {
+            return Err(format!("the document is larger than the limit of {MAX_FILE_BYTES} bytes").into());
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
+}
+
+/// Describes the innermost cause of `error`. The outer errors say only that the request failed.
+fn describe_cause(error: &(dyn Error + 'static)) -> String {
+    let Some(error) = error.downcast_ref::<io::Error>() else {
+        return error.source().map_or_else(|| error.to_string(), describe_cause);
+    };
+    // The TLS connector wraps one I/O error in another, and `source` skips the inner one.
+    match error.get_ref().filter(|inner| inner.is::<io::Error>()) {
+        Some(inner) => describe_cause(inner),
+        None => describe_io_error(error),
+    }
 }

@@ -10,7 +10,7 @@ use engine::protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use engine::protocol::request_frame;
 
 use crate::broker::{Broker, Folder};
-use crate::metrics::{get, metrics_address};
+use crate::metrics::{get, http_address};
 use crate::security::write_file;
 
 const MEMORY_BYTES: i64 = 256 << 20;
@@ -64,12 +64,12 @@ impl Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.current_dir(folder.path("")).env("CORELOG_PLANTED_BUG", bug);
         command.args(["--config", "server.properties", "--cores", &cores, "--memory", &MEMORY_BYTES.to_string()]);
-        command.args(["--journal", "64MiB", "--metrics", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
+        command.args(["--journal", "64MiB", "--http", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
         if has_quorum {
             command.args(["--controllers", &format!("1@{host}:{}", port + 1), "--cluster-secret", "secret"]);
         }
         let broker = Broker::spawn(folder, &mut command).map_err(|exited| exited.log)?;
-        let http_address = metrics_address(&broker.log());
+        let http_address = http_address(&broker.log());
         let previous = read_costs(http_address);
         let base_bytes = previous["AllocatedBytes"] - previous["ChargedBytes"];
         Ok(Node { broker, http_address, previous, base_bytes })

@@ -179,7 +179,7 @@ fn start(folder: &Folder) -> (Broker, Http) {
     command.current_dir(folder.path("")).stdin(Stdio::null()).args(WITH_ACLS);
     command.args(["--cores", &engine::io::uring::inherited_cpus()[0].to_string(), "--journal", "32MiB"]);
     command.args(["--memory", &format!("{}MiB", MEMORY_BYTES >> 20), "--data-dir", "data", "--node-id", "0"]);
-    command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0", "--config", "server.properties"]);
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--config", "server.properties"]);
     command.args(["--log-level", "info,corelog::http=debug"]);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
     let http = Http::new(http_address(&broker.log()));

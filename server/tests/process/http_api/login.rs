@@ -145,7 +145,7 @@ fn the_connection_rate_limits_logins() {
 #[test]
 fn beyond_loopback_anonymous_callers_need_the_console_flag() {
     let folder = Folder::new("http-exposed");
-    let flags = "--listen 0.0.0.0:0 --advertise localhost:1 --insecure --metrics 0.0.0.0:0";
+    let flags = "--listen 0.0.0.0:0 --advertise localhost:1 --insecure --http 0.0.0.0:0";
     let (broker, http) = start(&folder, flags, "");
     assert_rejected(&http, "--console on");
     http.post("topics", json!({ "name": "t" })).expect(401);
@@ -239,8 +239,8 @@ fn a_caller_is_anonymous_only_where_a_kafka_client_could_be() {
     http.get("topics/t").expect_problem(403, "permission-denied");
     broker.stop();
 
-    let (_broker, http) = start(&folder, "--listen 127.0.0.1:0 --insecure --metrics 0.0.0.0:0", "");
-    assert_rejected(&http, "Bind --metrics to the address of a listener");
+    let (_broker, http) = start(&folder, "--listen 127.0.0.1:0 --insecure --http 0.0.0.0:0", "");
+    assert_rejected(&http, "Bind --http to the address of a listener");
     http.get("/metrics").expect(200);
 }
 
@@ -262,7 +262,7 @@ fn a_password_needs_tls_beyond_loopback() {
     let folder = Folder::new("http-beyond-loopback");
     corelog(&folder, &format!("cert . --node {ip}")).expect("the certificates are created");
     let listeners = format!("--listen SASL_PLAINTEXT://{ip}:0 --listen SASL_SSL://{ip}:0 --tls-cert node-{ip}.pem");
-    let (_broker, local) = start(&folder, &format!("{listeners} --insecure --metrics 0.0.0.0:0"), &secure_properties());
+    let (_broker, local) = start(&folder, &format!("{listeners} --insecure --http 0.0.0.0:0"), &secure_properties());
     let (remote, login) = (Http::new((ip, local.address.port()).into()), local.try_log_in("ada", PASSWORD).expect(200));
     assert_rejected(&remote, "needs TLS");
     assert_eq!(remote.get("session").json()["accepts_secrets"], false);

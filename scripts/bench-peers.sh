@@ -19,4 +19,4 @@ if ! [ -f "$VENV/.complete" ]; then
 fi
 RELEASE=${CARGO_TARGET_DIR:-$ROOT/target}/release
 export NEW=${NEW:-$RELEASE/corelog} BENCH_BIN=${BENCH_BIN:-$RELEASE}
-PYTHONPATH=$ROOT/scripts/bench exec "$VENV/bin/python" -B -m peers "$@"
+PYTHONPATH=$ROOT/scripts/bench:$ROOT/scripts/lib exec "$VENV/bin/python" -B -m peers "$@"

@@ -1,11 +1,12 @@
 """Implements bench.sh: starts the brokers, runs loadgen against each in alternation, and saves the reports."""
 
-import collections, contextlib, csv, json, math, os, platform, re, shutil, signal, socket, statistics, subprocess, sys, time
+import collections, contextlib, csv, json, math, os, platform, re, shutil, signal, statistics, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "chaos/faults"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import counters, wire
+from brokers import Broker, free_port, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(os.environ["BENCH_BIN"])
@@ -43,7 +44,6 @@ COUNTS = ["written_per_byte", "faults_per_gb", "faults_per_request", "switches_p
           "node_cpu_percent", "node_wakeups_per_s"]
 COLUMNS = ["workload", "contestant", "round", "what", "ok", "records_per_s", "mb_per_s", "cpu_s_per_gb", "cpu_s_per_million",
            *LATENCIES, "loadgen_cpu_s_per_gb", "others_busy", "requests_per_s", "cpu_us_per_request", *COUNTS]
-PORTS_TAKEN = set()
 
 
 def option(options, name):
@@ -54,17 +54,6 @@ def option(options, name):
 
 def without(options, *names):
     return re.sub(rf"({'|'.join(names)}) \S+", "", options)
-
-
-def free_port():
-    """Never returns a port twice, because brokers bind their ports only later."""
-    while True:
-        with socket.socket() as s:
-            s.bind(("127.0.0.1", 0))
-            port = s.getsockname()[1]
-        if port not in PORTS_TAKEN:
-            PORTS_TAKEN.add(port)
-            return port
 
 
 def known_brokers(port):
@@ -101,40 +90,36 @@ class Contestant:
         for node in self.nodes:
             shutil.rmtree(node.dir, ignore_errors=True)
             node.dir.mkdir(parents=True)
-            node.words = node.command(self.nodes)
+            node.broker = Broker(node.command(self.nodes), node.dir / "log", start_new_session=True)
         self.launch()
 
     def launch(self):
         """Starts the nodes on their existing data, and waits until each knows all the others."""
         for node in self.nodes:
-            with open(node.dir / "log", "a") as log:
-                node.process = subprocess.Popen(node.words, stdout=log, stderr=log, start_new_session=True)
-            prioritise(node.process.pid)
-        end = time.monotonic() + START_SECONDS
-        while any(known_brokers(node.port) < len(self.nodes) for node in self.nodes):
+            prioritise(node.broker.start().process.pid)
+
+        def is_complete():
             for node in self.nodes:
-                if node.process.poll() is not None or time.monotonic() > end:
-                    sys.exit(f"{self.name} failed to start:\n{(node.dir / 'log').read_text()[-2000:]}")
-            time.sleep(0.01)
+                node.broker.check_running()
+            return all(known_brokers(node.port) >= len(self.nodes) for node in self.nodes)
+
+        wait_until(f"the start of {self.name}", is_complete, START_SECONDS, interval_s=0.01)
 
     def delete(self, topic):
         """Deletes a topic, and waits until its files are gone."""
-        client, end = wire.Client(self.port), time.monotonic() + FILES_GONE_SECONDS
+        client = wire.Client(self.port)
         client.request("DeleteTopics", 1, {"TopicNames": [topic], "TimeoutMs": 60_000})
         client.close()
-        while any(name.startswith(f"{topic}-") or name.endswith("-delete")
-                  for node in self.nodes for name in os.listdir(node.dir / "data")):
-            if time.monotonic() > end:
-                sys.exit(f"the files of {topic} are still there after {FILES_GONE_SECONDS} s")
-            time.sleep(0.1)
+        is_gone = lambda: not any(name.startswith(f"{topic}-") or name.endswith("-delete")
+                                  for node in self.nodes for name in os.listdir(node.dir / "data"))
+        wait_until(f"the deletion of the files of {topic}", is_gone, FILES_GONE_SECONDS)
         # Pending filesystem deletions would slow the other broker's flushes.
         os.sync()
 
     def kill(self):
         for node in self.nodes:
-            if node.process:
-                node.process.kill()
-                node.process.wait()
+            if node.broker:
+                node.broker.kill()
 
     def stop(self):
         """Kills the nodes and deletes their data."""
@@ -163,20 +148,24 @@ class Cluster(Contestant):
             node.id, node.dir = number, DATA / f"{self.name}-{number}"
 
 
-class Broker(Contestant):
-    """A broker process with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
+class Node(Contestant):
+    """One broker with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
 
     def __init__(self, name, topic_config=None, settings=None):
-        self.name, self.topic_config, self.settings, self.process = name, topic_config, settings or {}, None
+        self.name, self.topic_config, self.settings, self.broker = name, topic_config, settings or {}, None
         self.id, self.dir, self.nodes = 1, DATA / name, [self]
         self.port, self.controller_port = free_port(), free_port()
+
+    @property
+    def process(self):
+        return self.broker.process
 
 
 def voters(nodes):
     return ",".join(f"{node.id}@127.0.0.1:{node.controller_port}" for node in nodes)
 
 
-class Corelog(Broker):
+class Corelog(Node):
     is_corelog = True
 
     def __init__(self, name, binary=NEW, settings=None, flags=(), memory=MEMORY):
@@ -204,7 +193,7 @@ class Corelog(Broker):
                 "--metrics", f"127.0.0.1:{free_port()}", *flags]
 
 
-class Kafka(Broker):
+class Kafka(Node):
     is_corelog = False
     CLUSTER_ID = "Y29yZWxvZy1iZW5jaC0wMQ"
 

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import wire
-from web_lab import AUTHORIZER, PORT, TIMEOUT_S, Broker, chromium, new_context, wait_until
+from web_lab import AUTHORIZER, PORT, TIMEOUT_S, WebBroker, chromium, new_context, wait_until
 
 MAX_FIRST_SCREEN_MS, MAX_P99_RATIO, MAX_IDLE_BYTES, MAX_IDLE_CPU = 1000, 1.2, 10e6, 0.001
 # The partitions in which each group has offsets. Only group-0 has them in all partitions of the wide topic.
@@ -105,7 +105,7 @@ def populate(broker, topics, groups):
 def open_broker(memory, *settings):
     """Returns a broker with an authorizer, so that the ACL page has data."""
     settings = [AUTHORIZER, "super.users=User:ANONYMOUS", *settings]
-    return Broker("--memory", memory, "--audit-log", "off", *(f"--set={setting}" for setting in settings))
+    return WebBroker("--memory", memory, "--audit-log", "off", *(f"--set={setting}" for setting in settings))
 
 
 def add_security(broker):
@@ -315,7 +315,7 @@ def idle(options):
         brokers = {}
         for number, (name, binary) in enumerate(variants.items()):
             flags = ["--memory", options.memory or "1GiB", *(["--console", "off"] if name == "console off" else [])]
-            brokers[name] = stack.enter_context(Broker(*flags, port=PORT + 10 * number, **binary))
+            brokers[name] = stack.enter_context(WebBroker(*flags, port=PORT + 10 * number, **binary))
         # A new broker first prepares its journals.
         time.sleep(options.idle / 4)
         before = {name: cpu_seconds(broker) for name, broker in brokers.items()}

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import bench, wire
 from bench import PRODUCE, ROUNDS, SECONDS, WARMUP
+from brokers import wait_until
 
 # Upper limit for the produce p99 during the other work, relative to the quiet p99 of the same round.
 MAX_P99_RATIO = {"backlog": 1.5, "catch-up": 1.5, "deletion": 3}
@@ -16,14 +17,6 @@ TOPIC = "backlog"
 def request(broker, name, version, body):
     with contextlib.closing(wire.Client(broker.port)) as client:
         return client.request(name, version, body)
-
-
-def wait_until(condition, what):
-    end = time.monotonic() + MAX_BUSY_SECONDS
-    while not condition():
-        if time.monotonic() > end:
-            sys.exit(f"{what} took more than {MAX_BUSY_SECONDS} s")
-        time.sleep(0.1)
 
 
 def run_loadgen(broker, command, options):
@@ -54,7 +47,7 @@ class Backlog:
         replicas = lambda leader: [(leader - 1 + step) % len(self.broker.nodes) + 1 for step in range(count)]
         parts = [{"PartitionIndex": part["PartitionIndex"], "Replicas": replicas(part["LeaderId"])} for part in self.partitions()]
         request(self.broker, "AlterPartitionReassignments", 0, {"TimeoutMs": 60_000, "Topics": [{"Name": TOPIC, "Partitions": parts}]})
-        wait_until(lambda: all(len(part["IsrNodes"]) == count for part in self.partitions()), "the reassignment")
+        wait_until("the reassignment", lambda: all(len(part["IsrNodes"]) == count for part in self.partitions()))
 
     def delete(self):
         request(self.broker, "DeleteTopics", 1, {"TopicNames": [TOPIC], "TimeoutMs": 60_000})
@@ -68,7 +61,7 @@ class Backlog:
         """Runs `action`, which removes one copy of the topic, and waits until the disk has freed that copy."""
         before = self.disk_bytes()
         action()
-        wait_until(lambda: self.disk_bytes() < before - 0.9 * self.size, "freeing the backlog")
+        wait_until("freeing the backlog", lambda: self.disk_bytes() < before - 0.9 * self.size)
         # The filesystem discards freed blocks after the files are gone.
         time.sleep(1)
 

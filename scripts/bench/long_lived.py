@@ -1,13 +1,10 @@
 """The bench.sh workloads for long-lived logs: restart, idle partitions, retention and compaction."""
 
-import collections, contextlib, os, random, statistics, sys, time
+import collections, contextlib, os, random, statistics, time
 from pathlib import Path
 
-import bench, compare_builds, counters, data_path, kernel_trace
+import bench, compare_builds, counters, data_path, kernel_trace, wire
 from bench import OUT, PRODUCE, ROUNDS, SECONDS, WARMUP, save_table
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "chaos/faults"))
-import wire
 
 GB = float(os.environ.get("GB", 10))
 KEYS = int(os.environ.get("KEYS", 10_000_000))

@@ -2,14 +2,13 @@
 
 import os
 import re
-import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
 
+from brokers import Broker, exit_on_sigterm
 from confluent_kafka import ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
@@ -26,18 +25,6 @@ def scrape():
 
 def total(text, name):
     return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)$", text, re.M)))
-
-
-def wait_until(description, is_done):
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        try:
-            if is_done(scrape()):
-                return
-        except OSError:
-            pass
-        time.sleep(0.5)
-    sys.exit(f"timed out waiting for {description}")
 
 
 def populate(admin):
@@ -77,34 +64,33 @@ def measure(setting):
     return max(seconds)
 
 
-def run():
-    wait_until("the broker", lambda text: total(text, "corelog_ready") == 1)
+def run(broker):
+    def wait_for_metrics(description, is_done):
+        broker.wait_until(description, lambda: is_done(scrape()), TIMEOUT_S, interval_s=0.5, ignoring=OSError)
+
+    wait_for_metrics("the broker", lambda text: total(text, "corelog_ready") == 1)
     admin = AdminClient(CLIENT)
     populate(admin)
-    wait_until("the lag of all groups", lambda text: total(text, "corelog_group_lag_records") == GROUPS)
-    wait_until("the records of all topics", lambda text: total(text, "corelog_topic_records_in_total") == TOPICS)
+    wait_for_metrics("the lag of all groups", lambda text: total(text, "corelog_group_lag_records") == GROUPS)
+    wait_for_metrics("the records of all topics", lambda text: total(text, "corelog_topic_records_in_total") == TOPICS)
     print(f"{TOPICS * PARTITIONS} partitions in {TOPICS} topics, {GROUPS} groups")
     longest = measure("default")
     names = ["metrics.partitions.enable", "metrics.kafka.exporter.enable"]
     entries = [ConfigEntry(name, "true", incremental_operation=AlterConfigOpType.SET) for name in names]
     for altered in admin.incremental_alter_configs([ConfigResource("broker", "0", incremental_configs=entries)]).values():
         altered.result()
-    wait_until("the offsets of all partitions", lambda text: total(text, "corelog_partition_end_offset") >= TOPICS)
+    wait_for_metrics("the offsets of all partitions", lambda text: total(text, "corelog_partition_end_offset") >= TOPICS)
     if max(longest, measure("all families")) >= MAX_SECONDS:
         sys.exit(f"a scrape took {MAX_SECONDS} s or more")
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    exit_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="corelog-scrape-") as folder:
         flags = ["--node-id", "0", "--listen", f"127.0.0.1:{PORT}", "--http", f"127.0.0.1:{PORT + 2}"]
-        flags += ["--data-dir", folder, "--memory", os.environ.get("MEMORY", "4GiB"), "--journal", "256MiB"]
-        broker = subprocess.Popen([os.environ["BROKER"], *flags, "--log-level", "error"])
-        try:
-            run()
-        finally:
-            broker.kill()
-            broker.wait()
+        flags += ["--data-dir", f"{folder}/data", "--memory", os.environ.get("MEMORY", "4GiB"), "--journal", "256MiB"]
+        with Broker([os.environ["BROKER"], *flags], f"{folder}/log") as broker:
+            run(broker)
 
 
 if __name__ == "__main__":

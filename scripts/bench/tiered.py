@@ -1,13 +1,14 @@
 """Implements tiered.sh."""
 
-import contextlib, json, os, shutil, signal, socket, statistics, subprocess, sys, time
+import contextlib, json, os, shutil, signal, statistics, subprocess, sys, time
 
 import bench, counters
 from bench import DATA, OUT, PRODUCE, ROUNDS, SECONDS
-from interference import request, wait_until
+from brokers import Broker, free_port, wait_until
+from interference import request
 
 GB, JOIN_GB = float(os.environ.get("GB", 5)), float(os.environ.get("JOIN_GB", 2))
-USER, SECRET, PORT, TOPIC = "corelog", "secret-of-the-benchmark", bench.free_port(), "history"
+USER, SECRET, PORT, TOPIC = "corelog", "secret-of-the-benchmark", free_port(), "history"
 SEGMENTS = "--topic-config segment.bytes=16777216"
 TIERED = f"{SEGMENTS} --topic-config remote.storage.enable=true --topic-config local.retention.bytes="
 SUMMARY = [["measurement", "value", "baseline", "ratio", "target"]]
@@ -17,14 +18,13 @@ SUMMARY = [["measurement", "value", "baseline", "ratio", "target"]]
 def running_minio():
     (DATA / "s3/bucket").mkdir(parents=True, exist_ok=True)
     variables = {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CI_CD": "on", "MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET}
-    process = subprocess.Popen(["minio", "server", DATA / "s3", "--address", f"127.0.0.1:{PORT}"], env=os.environ | variables,
-                               stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    command = ["minio", "server", DATA / "s3", "--address", f"127.0.0.1:{PORT}"]
     try:
-        wait_until(lambda: socket.socket().connect_ex(("127.0.0.1", PORT)) == 0, "starting MinIO")
-        yield process
+        with Broker(command, DATA / "minio.log", env=os.environ | variables) as minio:
+            minio.wait_until_listening(PORT)
+            yield minio.process
     finally:
-        process.kill()
-        process.wait()
+        (DATA / "minio.log").unlink()
         shutil.rmtree(DATA / "s3")
 
 
@@ -50,7 +50,7 @@ def wait_for_eviction(broker, max_local_bytes):
         words = [bench.NEW, "remote", "status", "--json", "-b", f"127.0.0.1:{broker.port}"]
         partitions = json.loads(subprocess.run(words, capture_output=True).stdout)["partitions"]
         return all(it["lag_bytes"] == 0 and it["local_bytes"] <= max_local_bytes for it in partitions if it["topic"] == TOPIC)
-    wait_until(is_evicted, "the upload")
+    wait_until("the upload", is_evicted)
 
 
 def download():
@@ -126,7 +126,7 @@ def join():
             bench.wait_for_quiet()
             began, parts = time.monotonic(), [{"PartitionIndex": 0, "Replicas": replicas}]
             request(cluster, "AlterPartitionReassignments", 0, {"TimeoutMs": 60_000, "Topics": [{"Name": topic, "Partitions": parts}]})
-            wait_until(lambda: len(partition()["IsrNodes"]) == len(replicas), "the reassignment")
+            wait_until("the reassignment", lambda: len(partition()["IsrNodes"]) == len(replicas))
         return time.monotonic() - began
 
     with running_minio(), bench.running([cluster]):

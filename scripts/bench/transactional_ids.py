@@ -17,7 +17,7 @@ import urllib.request
 from pathlib import Path
 
 SCRIPTS = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(SCRIPTS / "chaos" / "faults"))
+sys.path.insert(0, str(SCRIPTS / "lib"))
 from wire import Client, text  # noqa: E402
 
 IDS = int(sys.argv[1]) if len(sys.argv) > 1 else 500_000

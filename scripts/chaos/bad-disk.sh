@@ -6,7 +6,8 @@
 #   BROKER  broker binary (the release build, else the debug build)
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
-own_broker; python_client; loop_disk 256M
+source "$ROOT/scripts/lib/python-client.sh"
+own_broker; loop_disk 256M
 FLAGS=(--memory 64MiB --journal 32MiB)
 
 echo "--- a read-only disk"

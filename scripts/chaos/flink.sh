@@ -35,7 +35,7 @@ fi
 [ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet) || die "the broker does not build"
 BROKER=${BROKER:-$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")/release/corelog}
 BROKER_CMD="$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --memory 512MiB --journal 64MiB"
-BOOTSTRAP=127.0.0.1:${PORT:-$(free_port)}
+BOOTSTRAP=127.0.0.1:${PORT:-$("$ROOT/scripts/lib/free-port.py")}
 
 running_count() {
   exec java -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx1g -Djava.io.tmpdir="$WORK" \

@@ -31,7 +31,7 @@ fi
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 for BIN in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BIN" ] || break; done
 BROKER_CMD=${BROKER_CMD:-"$BIN serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores} --set group.initial.rebalance.delay.ms=0 --set log.retention.check.interval.ms=1000 --set log.cleaner.backoff.ms=1000"}
-BOOTSTRAP=127.0.0.1:$(free_port); if [ "$(nproc)" -gt 1 ]; then ALL_CORES=(0,1 0); else ALL_CORES=(0); fi
+BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py"); if [ "$(nproc)" -gt 1 ]; then ALL_CORES=(0,1 0); else ALL_CORES=(0); fi
 cores() { echo "${ALL_CORES[RANDOM % ${#ALL_CORES[@]}]}"; }
 word_count() { exec java -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$LIBS:$LIBS/*" WordCount "$1" "$BOOTSTRAP" "${@:2}"; }
 application_start() { (word_count run "$WORK/state") >>"$WORK/application.log" 2>&1 & APPLICATION=$!; disown; }

@@ -19,14 +19,13 @@ import json
 import os
 import random
 import shlex
-import signal
-import socket
-import subprocess
 import sys
 import tempfile
 import threading
 import time
 import zlib
+
+from brokers import Broker, Failure, free_port
 
 # A record is identified by (producer, partition, sequence).
 TOPIC = "kill9"
@@ -116,39 +115,6 @@ def self_test():
     altered = value[:2500] + bytes([value[2500] ^ 1]) + value[2501:]
     if record_of(value) != (1, 2, 3) or record_of(altered) is not None or record_of(b"") is not None:
         sys.exit("self-test: values")
-
-
-class Broker:
-    """The broker's process, started from a command template."""
-
-    def __init__(self, template, data, port, log):
-        self.template, self.data, self.port, self.log = template, data, port, log
-        self.process = None
-
-    def start(self, cores):
-        command = self.template.format(data=self.data, port=self.port, cores=cores)
-        self.log.write(f"--- {time.time():.3f} {command}\n".encode())
-        self.log.flush()
-        self.process = subprocess.Popen(shlex.split(command), stdout=self.log, stderr=self.log, stdin=subprocess.DEVNULL)
-
-    def await_listening(self, limit_s=120):
-        end = time.monotonic() + limit_s
-        while time.monotonic() < end:
-            if self.process.poll() is not None:
-                raise RuntimeError(f"the broker exited unexpectedly with {self.process.returncode}")
-            try:
-                socket.create_connection(("127.0.0.1", self.port), 1).close()
-                return
-            except OSError:
-                time.sleep(0.02)
-        raise RuntimeError(f"the broker is not listening after {limit_s} s")
-
-    def kill(self, sig=signal.SIGKILL):
-        ended = self.process.poll()
-        if ended is not None:
-            raise RuntimeError(f"the broker exited unexpectedly with {ended}")
-        self.process.send_signal(sig)
-        self.process.wait(120)
 
 
 class Producers:
@@ -314,13 +280,21 @@ def run(options):
         "retry.backoff.ms": 20,
         "log_level": 0,
     }
-    broker = Broker(options.broker, data, options.port, open(os.path.join(options.work, "broker.log"), "ab"))
+    broker = Broker(None, os.path.join(options.work, "broker.log"))
+
+    def start(cores):
+        command = options.broker.format(data=data, port=options.port, cores=cores)
+        with broker.log.open("a") as log:
+            print(f"--- {time.time():.3f} {command}", file=log)
+        broker.command = shlex.split(command)
+        broker.start()
+
     all_cores, cores = options.cores.split(";"), options.cores.split(";")[0]
     shown, errors, stop = {}, [], threading.Event()
     producers = Producers(options.producers, options.partitions, config, options.rate, options.seed)
     try:
-        broker.start(cores)
-        broker.await_listening()
+        start(cores)
+        broker.wait_until_listening(options.port)
         create_topic(config, options.partitions, {"segment.bytes": "4194304"})
         follower = threading.Thread(target=follow, args=(Reader(config, options.partitions), stop, shown, errors))
         for thread in [*producers.threads, follower]:
@@ -333,7 +307,7 @@ def run(options):
                 time.sleep(rng.uniform(0, 0.3))
                 early += 1
             else:
-                broker.await_listening()
+                broker.wait_until_listening(options.port)
                 since = time.monotonic()
                 while producers.last_ack < since:
                     if producers.failure:
@@ -342,14 +316,18 @@ def run(options):
                         raise RuntimeError("no record was acknowledged within 120 s of startup")
                     time.sleep(0.01)
                 time.sleep(rng.uniform(0, options.up_s))
-            broker.kill(signal.SIGTERM if options.graceful else signal.SIGKILL)
+            broker.check_running()
+            if not options.graceful:
+                broker.kill()
+            elif broker.stop() is None:
+                raise Failure("the broker did not exit after SIGTERM")
             kills += 1
             if rng.random() < 0.5:
                 cores = rng.choice(all_cores)
-            broker.start(cores)
+            start(cores)
             if kills % 10 == 0:
                 print(f"{kills} kills, {len(producers.acked)} acknowledged, {len(shown)} consumed", flush=True)
-        broker.await_listening()
+        broker.wait_until_listening(options.port)
         producers.stop.set()
         for thread in producers.threads:
             thread.join()
@@ -361,9 +339,7 @@ def run(options):
     finally:
         producers.stop.set()
         stop.set()
-        if broker.process and broker.process.poll() is None:
-            broker.process.kill()
-            broker.process.wait()
+        broker.kill()
     found = evaluate(producers.acked, producers.sent, shown, log)
     found["lost"] += [f"live consumer: {e}" for e in errors]
     found["fatal"] = producers.fatal
@@ -404,7 +380,7 @@ def main():
     parser.add_argument("--broker", help="command with {data}, {port} and {cores}")
     parser.add_argument("--cores", default="0", help="lists of cores to choose from, separated by ';'")
     parser.add_argument("--cycles", type=int, default=100, help="number of kills")
-    parser.add_argument("--port", type=int, default=19999)
+    parser.add_argument("--port", type=int, default=free_port())
     parser.add_argument("--producers", type=int, default=5)
     parser.add_argument("--partitions", type=int, default=12)
     parser.add_argument("--rate", type=float, default=400, help="records per second per producer")
@@ -421,7 +397,7 @@ def main():
     print(f"seed {options.seed}, work {options.work}", flush=True)
     try:
         ok = run(options)
-    except RuntimeError as e:
+    except (Failure, RuntimeError) as e:
         sys.exit(f"the run could not be checked: {e}; see {options.work}/broker.log")
     sys.exit(0 if ok else 1)
 

@@ -13,6 +13,5 @@ TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 for BIN in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BIN" ] || break; done
 BROKER_CMD=${BROKER_CMD:-"$BIN serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
 if [ "$(nproc)" -gt 1 ]; then DEFAULT_CORES="0;0,1"; else DEFAULT_CORES=0; fi
-while PORT=$((20000 + RANDOM % 12000)); (exec 9<>"/dev/tcp/127.0.0.1/$PORT") 2>/dev/null; do :; done
 exec "$PYTHON" "$ROOT/scripts/chaos/kill9.py" --broker "$BROKER_CMD" --cores "${CORES_LISTS:-$DEFAULT_CORES}" \
-  --cycles "${CYCLES:-100}" --port "$PORT" "$@"
+  --cycles "${CYCLES:-100}" "$@"

@@ -4,14 +4,13 @@ import json
 import os
 import random
 import shutil
-import signal
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.request
 from pathlib import Path
 
+from brokers import Broker, exit_on_sigterm, wait_until
 from checked_load import TOPIC, Load, require
 from confluent_kafka import Producer
 
@@ -31,14 +30,6 @@ def step(text):
     print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
 
 
-def wait_for(description, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        require(time.monotonic() < deadline, f"timed out waiting for {description}")
-        time.sleep(0.2)
-    return result
-
-
 class Cluster:
     def __init__(self, directory):
         self.directory, self.nodes = directory, {}
@@ -51,21 +42,22 @@ class Cluster:
         if controllers:
             command += ["--controllers", ",".join(f"{it}@{address(it, 1)}" for it in controllers)]
             command += ["--cluster-listen", address(node, 1)]
-        with open(self.directory / f"{node}.log", "a") as log:
-            self.nodes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        wait_for(f"node {node} to be ready", lambda: self.probe(node, "/ready"))
+        self.nodes[node] = Broker(command, self.directory / f"{node}.log").start()
+        wait_until(f"node {node} to be ready", lambda: self.probe(node, "/ready"))
 
     def probe(self, node, path):
-        require(self.nodes[node].poll() is None, f"node {node} has exited")
+        self.nodes[node].check_running()
         try:
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             return opener.open(f"http://{address(node, 2)}{path}", timeout=5).status == 200
         except OSError:
             return False
 
-    def stop(self, node, how=signal.SIGTERM):
-        self.nodes[node].send_signal(how)
-        self.nodes.pop(node).wait(TIMEOUT)
+    def stop(self, node):
+        require(self.nodes.pop(node).stop(TIMEOUT) is not None, f"node {node} did not exit after SIGTERM")
+
+    def kill(self, node):
+        self.nodes.pop(node).kill()
 
     def command(self, words, through=None):
         """The tool gets a single address, so it has to find the other nodes by itself."""
@@ -93,7 +85,7 @@ class Cluster:
             status = self.query("cluster status")
             return status["healthy"] and [it["id"] for it in status["nodes"]] == sorted(self.nodes) and status
 
-        return wait_for("a healthy cluster of the running nodes", healthy_status)
+        return wait_until("a healthy cluster of the running nodes", healthy_status)
 
     def voters(self):
         return [it["id"] for it in self.query("cluster status")["nodes"] if "controller" in it["roles"]]
@@ -119,7 +111,7 @@ def grow_to_three(cluster):
         cluster.run(f"topic alter {topic} --replicas 3 --yes")
     cluster.run("cluster rebalance --yes")
     is_replicated = lambda status: all(it["replicas"] == status["partitions"] for it in status["nodes"])
-    wait_for("the internal topics to gain their replicas", lambda: is_replicated(cluster.wait_until_healthy()))
+    wait_until("the internal topics to gain their replicas", lambda: is_replicated(cluster.wait_until_healthy()))
 
 
 def add_node(cluster, node, rebalance):
@@ -127,7 +119,7 @@ def add_node(cluster, node, rebalance):
     step(f"start node {node}")
     cluster.start(node, controllers=[0, 1, 2])
     is_reported = lambda: "corelog cluster rebalance" in cluster.attempt("cluster status").stdout
-    wait_for("the advice to rebalance", is_reported)
+    wait_until("the advice to rebalance", is_reported)
     cluster.run("cluster status")
     before = placement(cluster)
     rebalance(cluster)
@@ -162,7 +154,7 @@ def rebalance_with_killed_tool(cluster):
     tool = subprocess.Popen(cluster.command("cluster rebalance --yes --throttle 1MiB/s"), stdout=subprocess.DEVNULL)
     newest = lambda: cluster.query("cluster moves")["operations"][0]
     try:
-        wait_for("the first bytes", lambda: (it := newest())["state"] == "running" and it["bytes_done"] > 0)
+        wait_until("the first bytes", lambda: (it := newest())["state"] == "running" and it["bytes_done"] > 0)
     finally:
         tool.kill()
         tool.wait()
@@ -174,7 +166,7 @@ def decommission_running(cluster):
     """Removes the active controller, which is also the only node that the tool is given."""
     node = cluster.query("cluster status")["controller"]
     cluster.run(f"node decommission {node} --yes", through=node)
-    step(f"node {node} exits with status {cluster.nodes[node].wait(TIMEOUT)}")
+    step(f"node {node} exits with status {cluster.nodes[node].process.wait(TIMEOUT)}")
     del cluster.nodes[node]
     cluster.wait_until_healthy()
 
@@ -182,9 +174,9 @@ def decommission_running(cluster):
 def decommission_dead(cluster):
     node = cluster.voters()[0]
     step(f"kill node {node}")
-    cluster.stop(node, signal.SIGKILL)
+    cluster.kill(node)
     is_fenced = lambda it: it["id"] == node and it["state"] == "fenced"
-    wait_for("the node to be fenced", lambda: any(map(is_fenced, cluster.query("cluster status")["nodes"])))
+    wait_until("the node to be fenced", lambda: any(map(is_fenced, cluster.query("cluster status")["nodes"])))
     cluster.run(f"node decommission {node} --yes")
     status = cluster.wait_until_healthy()
     require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
@@ -195,23 +187,23 @@ def restart_each(cluster):
     nodes = sorted(cluster.nodes)
     leads = lambda node: next(it["leads"] for it in cluster.query("cluster status")["nodes"] if it["id"] == node)
     for node in nodes:
-        wait_for(f"node {node} to be safe to stop", lambda: cluster.attempt(f"node ok-to-stop {node}").returncode == 0)
+        wait_until(f"node {node} to be safe to stop", lambda: cluster.attempt(f"node ok-to-stop {node}").returncode == 0)
         cluster.run(f"node drain {node} --yes")
-        wait_for("the drained node to lead nothing", lambda: leads(node) == 0)
+        wait_until("the drained node to lead nothing", lambda: leads(node) == 0)
         step(f"restart node {node}")
         cluster.stop(node)
         cluster.start(node, controllers=nodes)
-        wait_for(f"node {node} to be in sync", lambda: cluster.probe(node, "/ready?in-sync=1"))
+        wait_until(f"node {node} to be in sync", lambda: cluster.probe(node, "/ready?in-sync=1"))
         require(leads(node) == 0, "the drain has not survived the restart")
         cluster.run(f"node undrain {node}")
-        wait_for("the leaders to return", lambda: leads(node) > 0)
+        wait_until("the leaders to return", lambda: leads(node) > 0)
 
 
 def scenario(cluster):
     cluster.start(0, controllers=[])
     fill_archive(cluster)
     load = Load(",".join(map(address, range(5))), replicas=1)
-    wait_for("the group to consume", lambda: sum(load.consumed) > 0)
+    wait_until("the group to consume", lambda: sum(load.consumed) > 0)
     grow_to_three(cluster)
     add_node(cluster, 3, rebalance)
     add_node(cluster, 4, rebalance_with_killed_tool)
@@ -224,8 +216,7 @@ def scenario(cluster):
 
 
 def main():
-    # A termination must also stop the nodes.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAILED: terminated"))
+    exit_on_sigterm()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     cache.mkdir(parents=True, exist_ok=True)
     cluster = Cluster(Path(tempfile.mkdtemp(prefix="corelog-scaling-", dir=cache)))
@@ -238,7 +229,7 @@ def main():
         raise
     finally:
         for node in list(cluster.nodes):
-            cluster.stop(node, signal.SIGKILL)
+            cluster.kill(node)
         shutil.rmtree(cluster.directory)
 
 

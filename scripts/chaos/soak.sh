@@ -35,6 +35,5 @@ BROKER=${BROKER:-$DIR/corelog} LOADGEN=${LOADGEN:-$DIR/loadgen}
 cd "$ROOT"
 "${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history
 [ -x "$LOADGEN" ] || { "${CARGO:-cargo}" build --quiet --release -p corelog-loadgen; LOADGEN=$TARGET/release/loadgen; }
-export PYTHONDONTWRITEBYTECODE=1
 exec "$PYTHON" "$ROOT/scripts/chaos/soak/run.py" "$@" --broker "$BROKER" --loadgen "$LOADGEN" \
   --checker "$TARGET/release/check-history"

@@ -15,7 +15,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, Producer
 from playwright.sync_api import expect
 
-from web_lab import AUTHORIZER, BROKER, PORT, ROOT, TIMEOUT_S, Api, Broker, check_no_panic, chromium, new_context, quote, wait_until
+from web_lab import AUTHORIZER, BROKER, PORT, ROOT, TIMEOUT_S, Api, WebBroker, check_no_panic, chromium, new_context, quote, wait_until
 
 CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
@@ -682,7 +682,7 @@ def check_password(browser, options):
                           f'sasl.jaas.config=ScramLoginModule required username="admin" password="{password}";\n')
         flags = [*SMALL_BROKER, "--scram-users", users]
         flags += [f"--set={it}" for it in (AUTHORIZER, "super.users=User:admin", "sasl.enabled.mechanisms=SCRAM-SHA-256")]
-        with Broker(*flags, port=port, protocol="SASL_PLAINTEXT") as broker:
+        with WebBroker(*flags, port=port, protocol="SASL_PLAINTEXT") as broker:
             admin = Api(broker.api.port, f"admin:{password}")
             wait_until("the first user", lambda: admin.get("/users")["items"])
             for topic in "private", "public":
@@ -724,7 +724,7 @@ def check_token(browser, options):
 
         settings = f"jwks.endpoint.url=file:{folder}/jwks.json", "expected.audience=ours", "expected.issuer=ours"
         flags = ["--set=sasl.enabled.mechanisms=OAUTHBEARER", *(f"--set=sasl.oauthbearer.{it}" for it in settings)]
-        with Broker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SASL_PLAINTEXT") as broker:
+        with WebBroker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SASL_PLAINTEXT") as broker:
             Console(browser, broker.api, options, {}).run(token_login)
 
 
@@ -742,7 +742,7 @@ def check_certificate(browser, options):
     with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
         subprocess.run([BROKER, "cert", folder, "--node", "127.0.0.1", "--client", "ada"], check=True, capture_output=True)
         flags = ["--tls-cert", f"{folder}/node-127.0.0.1.pem", "--tls-ca", f"{folder}/ca.pem"]
-        with Broker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SSL") as broker:
+        with WebBroker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SSL") as broker:
             api, file = Api(broker.api.port, scheme="https"), f"{folder}/client-ada.pem"
             certificates = [{"origin": api.origin, "certPath": file, "keyPath": file}]
             Console(browser, api, options, {}, ignore_https_errors=True).run(certificate_is_missing)

@@ -28,12 +28,13 @@ from pathlib import Path
 
 import yaml
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
+from brokers import TIMEOUT_S, Broker, is_listening, wait_until  # noqa: E402
+
 DEPLOY = Path(__file__).resolve().parents[2] / "server/deploy"
 WORK, DEBIAN = Path(sys.argv[1]), Path(sys.argv[2])
 PACKAGES = WORK / "packages"
 BINARY = PACKAGES / "image/corelog"
-# Only turns a hang into a failure.
-TIMEOUT_S = 180
 SUBNET = "10.92.0"
 
 
@@ -46,14 +47,6 @@ def run(*words, check=True, **options):
 
 def succeeds(*words):
     return subprocess.run(list(map(str, words)), capture_output=True, timeout=TIMEOUT_S).returncode == 0
-
-
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.2)
-    return result
 
 
 def passed(description):
@@ -85,11 +78,6 @@ class Topic:
         assert self.count > 0
         read = run(*self.kcat, "-C", "-q", "-o", "beginning", "-e").split()
         assert sorted(map(int, read)) == list(range(self.count)), f"read {len(read)} of {self.count} records"
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def check_lint():
@@ -179,13 +167,12 @@ def check_deb():
         wait_until("the node waits for its peer", lambda: is_listening(9093))
         assert "waiting for the controllers" in show("StatusText")
         assert (show("ActiveState"), show("TimeoutStartUSec")) == ("activating", "infinity")
-        peer = subprocess.Popen(
+        peer = Broker(
             [BINARY, "--node-id=2", "--controllers=1@127.0.0.1:9093,2@127.0.0.2:9093", "--listen=127.0.0.2:9092",
-             "--http=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], stderr=subprocess.DEVNULL)
+             "--http=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], WORK / "peer.log").start()
         wait_until("the service is active", lambda: show("ActiveState") == "active")
         shell("systemctl stop corelog && rm -r /var/lib/corelog/*")
         peer.kill()
-        peer.wait()
         passed("the unit stays in `activating`, without a timeout, until the other voter starts")
 
         config.write_text(shipped)

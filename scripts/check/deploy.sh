@@ -52,4 +52,4 @@ fi
 
 # The namespaces keep the default ports and all mounts off the host, and end every process when the check exits.
 PATH=$CACHE/venv/bin:$PATH unshare --net --mount --pid --fork --kill-child --mount-proc \
-  python3 scripts/check/deploy.py "$WORK" "$CACHE/debian" "$@"
+  python3 -B scripts/check/deploy.py "$WORK" "$CACHE/debian" "$@"

@@ -10,7 +10,8 @@
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 RECORDS=${RECORDS:-200}
-own_broker; python_client; loop_disk 512M
+source "$ROOT/scripts/lib/python-client.sh"
+own_broker; loop_disk 512M
 FAULTY_BROKER=${FAULTY_BROKER:-$TARGET/debug/corelog}
 grep -qs CORELOG_FAULT "$FAULTY_BROKER" || "${CARGO:-cargo}" test --quiet --manifest-path "$ROOT/Cargo.toml" --package corelog --test process --no-run
 

@@ -14,7 +14,7 @@ import schemathesis
 import schemathesis.cli
 import urllib3
 
-from web_lab import AUTHORIZER, PORT, TIMEOUT_S, Api, Broker, wait_until
+from web_lab import AUTHORIZER, PORT, TIMEOUT_S, Api, WebBroker, wait_until
 
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 # Topics of these sizes would fit into the broker's memory, and take long to create. The broker must reject larger ones.
@@ -143,7 +143,7 @@ def main():
     flags = ["--memory", "512MiB", "--journal", "64MiB", "--listen", f"SASL_PLAINTEXT://127.0.0.1:{PORT + 1}"]
     for setting in AUTHORIZER, "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256":
         flags += ["--set", setting]
-    with Broker(*flags) as broker:
+    with WebBroker(*flags) as broker:
         wait_until("the examples", seed)
         forged_cursors()
         status = fuzz()

@@ -1,11 +1,12 @@
 """Implements loadgen.sh."""
 
-import argparse, contextlib, json, os, re, signal, socket, subprocess, sys, tempfile, time
+import argparse, contextlib, json, os, re, signal, subprocess, sys, tempfile, time
 from pathlib import Path
 
 SCRIPTS = Path(__file__).resolve().parents[1]
-sys.path.append(str(SCRIPTS / "chaos/faults"))
+sys.path.append(str(SCRIPTS / "lib"))
 import wire
+from brokers import Broker, exit_on_sigterm, wait_until
 
 BROKER, LOADGEN = os.environ["BROKER"], os.environ["LOADGEN"]
 PORT = int(os.environ.get("PORT", 32100))
@@ -23,13 +24,6 @@ def execute(*words, check=True, **options):
     return done
 
 
-def wait_until(condition, description):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.1)
-
-
 @contextlib.contextmanager
 def process(words, **options):
     with subprocess.Popen(words, text=True, **options) as child:
@@ -42,15 +36,9 @@ def process(words, **options):
 @contextlib.contextmanager
 def broker(command, port):
     """Runs the broker that `command` returns for a new data directory, and waits until it listens."""
-    def listens():
-        assert child.poll() is None, f"the broker exited:\n{Path(log.name).read_text()}"
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with tempfile.TemporaryDirectory() as data, open(f"broker-{port}.log", "w") as log:
-        with process(command(data), stdout=log, stderr=log) as child:
-            wait_until(listens, "the broker listens")
-            yield
+    with tempfile.TemporaryDirectory() as data, Broker(command(data), f"broker-{port}.log") as started:
+        started.wait_until_listening(port)
+        yield
 
 
 def corelog(data, flags=f"--listen {ADDRESS}"):
@@ -108,7 +96,7 @@ def check_workloads():
     results = {name: loadgen(name, f"run {name} {options.get(name, BRIEF)}") for name in names}
     assert results["transactions"]["transactions"] > 0 and results["catch-up"]["catch_up"]
     assert results["simple"]["broker_cpu"], "the broker's process was not found"
-    wait_until(lambda: all(topic["IsInternal"] for topic in metadata()["Topics"]), "the topics are deleted")
+    wait_until("the topics are deleted", lambda: all(topic["IsInternal"] for topic in metadata()["Topics"]))
 
 
 def check_security():
@@ -165,7 +153,7 @@ def check_failover():
             for name, seen in [(name, len(progress(name))) for name in runs]:
                 is_healthy = lambda: any(int(rate) > 0 and int(behind or 0) < 300 * (index + 1)
                                          for index, (rate, behind) in enumerate(progress(name)[seen + 2:]))
-                wait_until(is_healthy, f"{name} keeps up")
+                wait_until(f"{name} keeps up", is_healthy)
 
         wait_until_healthy()
         # Every node leads some partitions. The pause ensures that requests are in flight when the node dies.
@@ -239,12 +227,12 @@ def main():
     options = parser.parse_args()
     if not set(options.checks) <= set(checks):
         parser.error(f"choose from {', '.join(checks)}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    exit_on_sigterm()
     with tempfile.TemporaryDirectory() as scratch:
         os.makedirs(options.keep or scratch, exist_ok=True)
         os.chdir(options.keep or scratch)
         with broker(kafka if options.kafka else corelog, PORT):
-            wait_until(lambda: metadata()["Brokers"], "the broker is active")
+            wait_until("the broker is active", lambda: metadata()["Brokers"])
             for name in options.checks:
                 began = time.monotonic()
                 checks[name]()

@@ -2,58 +2,34 @@
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
+from brokers import TIMEOUT_S, Broker, exit_on_sigterm, free_port, wait_until
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-BINARY, TOPIC, SECRET, TIMEOUT_S = sys.argv[1], "events", "secret-of-the-check", 180
+BINARY, TOPIC, SECRET = sys.argv[1], "events", "secret-of-the-check"
 WORK = Path(tempfile.mkdtemp(prefix="corelog-tiered.", dir="/var/tmp"))
-processes = []
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
+servers = []
 S3_PORT, PORT = free_port(), free_port()
 CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 0}
 
 
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.2)
-    return value
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-def start(name, port, command, **variables):
+def start(name, command, **variables):
     environment = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
-    with open(WORK / f"{name}.log", "a") as log:
-        processes.append(subprocess.Popen(command, env=environment | variables, stdout=log, stderr=log))
-    # The socket of a killed broker can outlive the process for a moment.
-    is_new = lambda: name != "broker" or "listening on" in (WORK / "broker.log").read_text().partition(f"pid={processes[-1].pid}\n")[2]
-    wait_until(f"{name} listens", lambda: is_new() and is_listening(port))
-    return processes[-1]
+    servers.append(Broker(command, WORK / f"{name}.log", env=environment | variables).start())
+    return servers[-1]
 
 
 def start_minio():
     (WORK / "s3/bucket").mkdir(parents=True, exist_ok=True)
-    return start("minio", S3_PORT, ["minio", "server", WORK / "s3", "--address", f"127.0.0.1:{S3_PORT}"], MINIO_UPDATE="off",
-                 MINIO_BROWSER="off", MINIO_ROOT_USER="corelog", MINIO_ROOT_PASSWORD=SECRET, MINIO_CI_CD="on")
+    minio = start("minio", ["minio", "server", WORK / "s3", "--address", f"127.0.0.1:{S3_PORT}"], MINIO_UPDATE="off",
+                  MINIO_BROWSER="off", MINIO_ROOT_USER="corelog", MINIO_ROOT_PASSWORD=SECRET, MINIO_CI_CD="on")
+    minio.wait_until_listening(S3_PORT)
+    return minio
 
 
 def start_broker(secret=SECRET):
@@ -62,12 +38,9 @@ def start_broker(secret=SECRET):
                "--memory", "256MiB", "--journal", "64MiB", "--cores", str(min(os.sched_getaffinity(0))),
                "--remote-store", "s3://bucket/some/prefix", "--remote-endpoint", f"http://127.0.0.1:{S3_PORT}",
                *(word for name in intervals for word in ("--set", f"{name}=200"))]
-    return start("broker", PORT, command, AWS_ACCESS_KEY_ID="corelog", AWS_SECRET_ACCESS_KEY=secret)
-
-
-def kill(process):
-    process.kill()
-    process.wait()
+    broker = start("broker", command, AWS_ACCESS_KEY_ID="corelog", AWS_SECRET_ACCESS_KEY=secret)
+    broker.wait_until_started()
+    return broker
 
 
 def remote(*words):
@@ -133,27 +106,27 @@ def main():
     assert remote("verify")[0] == 0
     passed("evicted records are read from the store, without the aborted ones")
 
-    kill(minio)
+    minio.kill()
     records |= produce(range(300, 420))
     assert partition()["local_start_offset"] < 320 and remote("status")[0] == 3
     start_minio()
     wait_for_eviction(400)
     passed("an outage stops eviction but not produce, and the uploads catch up")
 
-    kill(broker)
+    broker.kill()
     broker = start_broker(secret="a-wrong-secret")
     status, output = remote("status")
     assert status == 3 and "denies access" in output, output
     assert not any(secret in output + (WORK / "broker.log").read_text() for secret in (SECRET, "a-wrong-secret"))
     passed("wrong credentials are reported, and never logged")
 
-    kill(broker)
+    broker.kill()
     broker = start_broker()
     records |= produce(range(420, 480), aborted={450})
     wait_for_eviction(470)
     wait_until("the uploads have ended", lambda: partition()["lag_bytes"] == 0)
     end = partition()["remote_end_offset"]
-    kill(broker)
+    broker.kill()
     shutil.rmtree(WORK / "data")
     start_broker()
     status, output = remote("restore", "--confirm", old_cluster)
@@ -170,6 +143,7 @@ def main():
     passed("deleting the topic deletes its objects")
 
 
+exit_on_sigterm()
 try:
     main()
 except BaseException:
@@ -177,6 +151,6 @@ except BaseException:
         print(f"--- {log.name}", *log.read_text().splitlines()[-40:], sep="\n")
     raise
 finally:
-    for process in processes:
-        kill(process)
+    for server in servers:
+        server.kill()
     shutil.rmtree(WORK)

@@ -5,10 +5,10 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 import traceback
 from pathlib import Path
 
+from brokers import Broker
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 BIN, KAFKA_LIBS, PORT = os.environ["BIN"], os.environ["KAFKA_LIBS"], int(os.environ.get("PORT", 25000))
@@ -22,7 +22,7 @@ SETTINGS = [
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 
 
-class Broker:
+class CliBroker(Broker):
     """A broker with a plaintext listener for the super user, and a SCRAM listener on the next port."""
 
     def __init__(self, name, port, work):
@@ -41,15 +41,11 @@ class Broker:
             command = [BIN, "--data-dir", work / name, "--http=off", "--memory=256MiB", "--journal=32MiB"]
             command += [f"--cores={min(os.sched_getaffinity(0))}"]
             command += [f"--listen={it}" for it in listeners] + [f"--set={it}" for it in SETTINGS]
-        self.log = work / f"{name}.log"
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+        super().__init__(command, work / f"{name}.log")
 
     def await_ready(self):
-        deadline = time.monotonic() + 180
-        while self.try_run("topic create ready --dry-run").returncode != 0:
-            assert self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()[-3000:]
-            time.sleep(0.5)
+        is_ready = lambda: self.try_run("topic create ready --dry-run").returncode == 0
+        self.wait_until(f"the start of {self.name}", is_ready, interval_s=0.5)
 
     def try_run(self, words, input="", password=None):
         flags = ["-b", self.address]
@@ -229,8 +225,7 @@ def main():
     selected, failed = {name: checks[name] for name in sys.argv[1:] or checks}, 0
     with tempfile.TemporaryDirectory(prefix="corelog-cli.") as work:
         for name, port in (("corelog", PORT), ("kafka", PORT + 2)):
-            broker = Broker(name, port, Path(work))
-            try:
+            with CliBroker(name, port, Path(work)) as broker:
                 broker.await_ready()
                 for title, check in selected.items():
                     try:
@@ -239,9 +234,6 @@ def main():
                     except Exception:
                         failed += 1
                         print(f"FAIL  {name}: {title}\n{traceback.format_exc()}", flush=True)
-            finally:
-                broker.process.kill()
-                broker.process.wait()
     return 1 if failed else 0
 
 

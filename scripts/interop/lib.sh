@@ -93,7 +93,6 @@ kc() { timeout "${TOOL_LIMIT:-300}" kcat -b "$BOOTSTRAP" "$@"; }
 
 # --- starting and stopping the broker ---
 # BROKER_CMD is a template with {data}, {port} and {cores}. OWN_BROKER is empty when testing an external broker.
-free_port() { local p; while p=$((20000 + RANDOM % 12000)); (exec 9<>"/dev/tcp/127.0.0.1/$p") 2>/dev/null; do :; done; echo $p; }
 broker_responds() { kill -0 "$BROKER_PID" 2>/dev/null || { echo "the broker exited: $(tail -3 "$WORK/broker.log")"; exit 1; }; kcat -b "$BOOTSTRAP" -L -m 2 >/dev/null 2>&1; }
 broker_start() {
   local c=${BROKER_CMD//\{data\}/$DATA_DIR}; c=${c//\{port\}/${BOOTSTRAP##*:}}; c=${c//\{cores\}/$1}

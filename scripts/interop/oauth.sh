@@ -3,13 +3,13 @@
 
 # oauth_broker SETTING...: replaces the shell with a broker that has an OAUTHBEARER listener on OAUTH_PORT.
 oauth_broker() {
-  local dir=$WORK/oauth controller java; controller=127.0.0.1:$(free_port)
+  local dir=$WORK/oauth controller java; controller=127.0.0.1:$("$ROOT/scripts/lib/free-port.py")
   rm -rf "$dir"; mkdir "$dir"
   # The key is never used, so any odd number of 2,048 bits will do.
   printf '{"keys":[{"kty":"RSA","kid":"1","e":"AQAB","n":"%sw"}]}' "$(printf '_%.0s' $(seq 341))" >"$dir/jwks.json"
   printf '%s\n' process.roles=broker,controller node.id=1 "log.dirs=$dir/data" controller.listener.names=CONTROLLER \
     "controller.quorum.bootstrap.servers=$controller" sasl.enabled.mechanisms=OAUTHBEARER \
-    "listeners=PLAINTEXT://127.0.0.1:$(free_port),SASL_PLAINTEXT://127.0.0.1:$OAUTH_PORT,CONTROLLER://$controller" \
+    "listeners=PLAINTEXT://127.0.0.1:$("$ROOT/scripts/lib/free-port.py"),SASL_PLAINTEXT://127.0.0.1:$OAUTH_PORT,CONTROLLER://$controller" \
     listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT \
     "sasl.oauthbearer.jwks.endpoint.url=file://$dir/jwks.json" \
     'listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required;' \
@@ -22,7 +22,7 @@ oauth_broker() {
 }
 
 oauth_refused() {
-  local status=0; OAUTH_PORT=$(free_port)
+  local status=0; OAUTH_PORT=$("$ROOT/scripts/lib/free-port.py")
   (oauth_broker sasl.oauthbearer.expected.issuer=provider) >"$WORK/out" 2>&1 || status=$?
   want 'sasl.oauthbearer.allow.unverified.audience' "$WORK/out"
   # `timeout` exits with status 124 if the broker has started.
@@ -30,7 +30,7 @@ oauth_refused() {
 }
 
 oauth_allowed() {
-  OAUTH_PORT=$(free_port)
+  OAUTH_PORT=$("$ROOT/scripts/lib/free-port.py")
   (oauth_broker sasl.oauthbearer.expected.issuer=provider sasl.oauthbearer.allow.unverified.audience=true) &
   # shellcheck disable=SC2064
   trap "kill $! 2>/dev/null" EXIT

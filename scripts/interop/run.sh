@@ -33,12 +33,12 @@ jars || die "Kafka's tools cannot be fetched"
 
 IS_KAFKA=
 if [ "${1:-}" = --kafka ]; then
-  IS_KAFKA=1 BROKER_CMD="$HERE/kafka-server.sh $LIBS {data} {port} $(free_port)"; shift
+  IS_KAFKA=1 BROKER_CMD="$HERE/kafka-server.sh $LIBS {data} {port} $("$ROOT/scripts/lib/free-port.py")"; shift
 fi
 if [ $# -gt 0 ]; then
   OWN_BROKER= BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
 else
-  OWN_BROKER=1 BOOTSTRAP=127.0.0.1:$(free_port) DATA_DIR=$WORK/data
+  OWN_BROKER=1 BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py") DATA_DIR=$WORK/data
   TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
   for BIN in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BIN" ] || break; done
   BROKER_CMD=${BROKER_CMD:-"$BIN serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}

@@ -2,7 +2,7 @@
 # tools with a client certificate, then runs a TLS scanner and the attack suite.
 
 secure_start() {
-  local port n; port=$(free_port); SECURE=$WORK/secure
+  local port n; port=$("$ROOT/scripts/lib/free-port.py"); SECURE=$WORK/secure
   "$BIN" cert "$SECURE" --node 127.0.9.1 --node 127.0.9.2 --node 127.0.9.3 --client admin >>"$WORK/log" || return 1
   echo "interop=$INTEROP_PASSWORD" >"$SECURE/users"
   for n in 1 2 3; do

@@ -30,18 +30,6 @@ loop_disk() {
   DISKS+=("$DISK")
 }
 
-# Sets PYTHON to an interpreter with confluent-kafka. Uses the same environment as python-client.sh.
-python_client() {
-  local venv=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv client=confluent-kafka==2.16.1
-  PYTHON=$venv/bin/python
-  [ -f "$venv/$client" ] && return 0
-  rm -rf "$venv"; mkdir -p "$(dirname "$venv")"
-  python3 -m venv "$venv" 2>/dev/null || { apt-get update -qq && apt-get install -y -qq python3-venv >/dev/null && python3 -m venv "$venv"; } || skip "there is no python3-venv"
-  "$venv/bin/pip" install --quiet --disable-pip-version-check "$client" && touch "$venv/$client" || skip "$client cannot be installed"
-}
-
-free_port() { while PORT=$((20000 + RANDOM % 12000)); (exec 9<>"/dev/tcp/127.0.0.1/$PORT") 2>/dev/null; do :; done; }
-
 # Sets BROKER, unless it is already set, to the release build or else the debug build.
 own_broker() {
   local found
@@ -53,7 +41,8 @@ own_broker() {
 # start_broker BINARY FLAG...: starts a broker on $DISK/data and a free $PORT, and waits until it listens. Logs to
 # $WORK/log.
 start_broker() {
-  local binary=$1; shift; free_port
+  local binary=$1; shift
+  PORT=$("$ROOT/scripts/lib/free-port.py")
   : >"$WORK/log" # truncate now, or the loop below could read the previous broker's log
   "$binary" --data-dir "$DISK/data" --listen "127.0.0.1:$PORT" "$@" >"$WORK/log" 2>&1 & BROKER_PID=$!
   for _ in $(seq 600); do

@@ -1,5 +1,5 @@
-# Source this file to set PYTHON to an interpreter with confluent-kafka (librdkafka). The environment is created once,
-# in PYTHON_CACHE ($XDG_CACHE_HOME/corelog-kill9).
+# Source this file to set PYTHON to an interpreter with confluent-kafka (librdkafka) and the modules of this directory.
+# The environment is created once, in PYTHON_CACHE ($XDG_CACHE_HOME/corelog-kill9). Needs ROOT.
 VENV=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv
 CLIENT=confluent-kafka==2.16.1
 if ! [ -f "$VENV/$CLIENT" ]; then
@@ -12,3 +12,4 @@ if ! [ -f "$VENV/$CLIENT" ]; then
   "$VENV/bin/pip" install --quiet --disable-pip-version-check "$CLIENT" && touch "$VENV/$CLIENT"
 fi
 PYTHON=$VENV/bin/python
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib

@@ -14,4 +14,4 @@ if [ "$(cat "$VENV/installed" 2>/dev/null)" != "${WEB_TOOLS[*]}" ]; then
   echo "${WEB_TOOLS[*]}" >"$VENV/installed"
 fi
 PYTHON=$VENV/bin/python
-export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib:$ROOT/scripts/chaos/faults
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib

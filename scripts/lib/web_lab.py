@@ -2,39 +2,26 @@
 
 import base64
 import contextlib
+import functools
 import json
 import os
 import shutil
-import signal
-import subprocess
-import sys
 import tempfile
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
 from pathlib import Path
+
+import brokers
 
 ROOT = Path(__file__).resolve().parents[2]
 BROKER, PORT = os.environ["BROKER"], int(os.environ["CLUSTER_PORT"])
 AUTHORIZER = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 TIMEOUT_S = int(os.environ.get("TIMEOUT_S", 90))
 
-# Lets the `with` blocks stop their processes when `timeout` ends the script.
-signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-
-
-def wait_until(description, condition, timeout_s=TIMEOUT_S):
-    """Returns the first true result of `condition`. A connection error or an HTTP error counts as false."""
-    deadline, result = time.monotonic() + timeout_s, None
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except OSError as error:
-            result = error
-        time.sleep(0.1)
-    raise AssertionError(f"timed out waiting for {description}; the last result was {result!r}")
+# A connection error or an HTTP error counts as false.
+wait_until = functools.partial(brokers.wait_until, timeout_s=TIMEOUT_S, ignoring=OSError)
+brokers.exit_on_sigterm()
 
 
 def quote(name):
@@ -67,31 +54,32 @@ class Api:
             return response.read().decode()
 
 
-class Broker(contextlib.AbstractContextManager):
+class WebBroker(brokers.Broker):
     """A single node in a temporary directory. Clients connect to `port`, and HTTP is two ports above."""
 
     def __init__(self, *flags, port=PORT, binary=BROKER, protocol="PLAINTEXT"):
         self.port, self.api = port, Api(port + 2)
-        self.command = [binary, "--listen", f"{protocol}://127.0.0.1:{port}", "--http", f"127.0.0.1:{port + 2}", *flags]
+        self.folder = tempfile.TemporaryDirectory(prefix="corelog-web-")
+        # --metrics is the alias of --http that older builds know too.
+        addresses = ["--listen", f"{protocol}://127.0.0.1:{port}", "--metrics", f"127.0.0.1:{port + 2}"]
+        data = Path(self.folder.name, "data")
+        super().__init__([binary, *addresses, *flags, "--data-dir", data], data.with_name("log"))
 
     def __enter__(self):
         with contextlib.ExitStack() as cleanup:
-            folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="corelog-web-")))
-            self.log = folder / "log"
-            with self.log.open("w") as log:
-                self.process = subprocess.Popen([*self.command, "--data-dir", folder / "data"], stdout=log, stderr=log)
-            cleanup.callback(self.process.wait)
-            cleanup.callback(self.process.kill)
+            cleanup.push(self)
+            self.start()
             wait_until("the broker", self.check_alive)
-            self.cleanup = cleanup.pop_all()
+            cleanup.pop_all()
         return self
 
     def __exit__(self, *_):
-        self.cleanup.close()
+        self.kill()
+        self.folder.cleanup()
 
     def check_alive(self):
         """Fails if the broker has exited, has logged a panic or is not ready."""
-        assert self.process.poll() is None, f"the broker has exited:\n{self.log.read_text(errors='replace')[-4000:]}"
+        self.check_running()
         check_no_panic(self.log)
         self.api.probe("/ready")
         return True

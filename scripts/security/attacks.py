@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives import serialization
 
 import lab
 import wire
+from brokers import eventually
 from lab import PASSWORDS, Certificate, b64, frame
 from schema import Repeat
 
@@ -436,10 +437,10 @@ def _(it):
     def shown():
         return "old" if it.connect().socket.getpeercert(True) == it.server.certificate.public_bytes(serialization.Encoding.DER) else "new"
     Path(it.server.path).write_text("-----BEGIN CERTIFICATE-----\n")
-    eventually(lambda: "keeps its old certificates" in it.text("log"))
+    eventually(lambda: "keeps its old certificates" in it.text("log"), 30)
     before = shown()
     Certificate(it.folder, "server", it.ca)
-    eventually(lambda: shown() == "new")
+    eventually(lambda: shown() == "new", 30)
     return f"{before}, {shown()}"
 
 
@@ -485,7 +486,7 @@ def flood(it, listener, data):
 
 
 def survived_flood(it):
-    is_served, maximum = it.user("alice").is_served(), lab.status_mib(it.process.pid, "VmHWM")
+    is_served, maximum = it.user("alice").is_served(), int(it.peak_memory())
     return f"others are {'served' if is_served else 'not served'}, {maximum} MiB at most is {'within' if maximum << 20 <= lab.MEMORY else 'beyond'} --memory"
 
 
@@ -538,7 +539,7 @@ def _(it):
         alice.request("Metadata", 9, {"Topics": [{"Name": f'x{number}{n}"}}\n{{"event":"forged"}}'} for n in range(500)]})
     it.operator.create("in-the-flood", 1)
     # A separate thread writes audit events, some time after the response.
-    eventually(lambda: all(word in it.text("audit")[before:] for word in ('"missing"', "in-the-flood")))
+    eventually(lambda: all(word in it.text("audit")[before:] for word in ('"missing"', "in-the-flood")), 30)
     lines = [json.loads(line) for line in it.text("audit")[before:].split("\n")[:-1]]
     assert not any(line["event"] == "forged" for line in lines)
     is_counted = any(line["event"] == "missing" and line["of"] == "denied" for line in lines)
@@ -558,13 +559,6 @@ def _(it):
     configs = it.operator.request("DescribeConfigs", 4, {"Resources": [{"ResourceType": 4, "ResourceName": "1"}], "IncludeSynonyms": True})
     text = "".join(path.read_text() for path in it.folder.glob("audit*")) + it.text("log") + str(configs) + (it.folder / "data/@metadata/log-a").read_text("latin-1")
     return ", ".join(secret[:20] for secret in SECRETS if secret in text) or "none"
-
-
-def eventually(condition, max_wait=30):
-    end = time.monotonic() + max_wait
-    while not condition() and time.monotonic() < end:
-        time.sleep(0.02)
-    return condition()
 
 
 def outcome_of(act, it):
@@ -588,11 +582,11 @@ def main():
                 it.forget_peak()
                 printed = outcome_of(act, it)
                 gc.collect()
-                holds = re.fullmatch(wanted, printed) and eventually(lambda: it.sockets() <= maximum) and it.operator.is_served()
+                holds = re.fullmatch(wanted, printed) and eventually(lambda: it.sockets() <= maximum, 30, 0.02) and it.operator.is_served()
                 failed += not holds
                 print("pass" if holds else "FAIL", f"{name}: {printed} | {it.held()[0]} MiB, {it.held()[1]} descriptors", flush=True)
         finally:
-            it.process.kill()
+            it.kill()
     print(f"attacks: {len(chosen) - failed} passed, {failed} failed")
     return failed > 0
 

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 import attacks
 import lab
 import wire
+from brokers import Broker, free_port
 
 OUT, ROUNDS = Path(sys.argv[1]).resolve(), int(os.environ.get("ROUNDS", 3))
 PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], int(os.environ.get("AGE_SECONDS", 30))
@@ -38,10 +39,12 @@ def say(line):
         print(line, file=results)
 
 
-class Broker:
+class TlsBroker(Broker):
+    """Corelog or Kafka with a plaintext and a TLS listener."""
+
     def __init__(self, folder, name, certificate="ec", **more):
-        self.name, self.folder, self.ports = name, folder, {"PLAINTEXT": lab.free_port(), "SSL": lab.free_port()}
-        controller, path = f"127.0.0.1:{lab.free_port()}", folder / f"{name}.properties"
+        self.name, self.folder, self.ports = name, folder, {"PLAINTEXT": free_port(), "SSL": free_port()}
+        controller, path = f"127.0.0.1:{free_port()}", folder / f"{name}.properties"
         listeners = ",".join(f"{listener}://127.0.0.1:{port}" for listener, port in self.ports.items())
         settings = {
             "process.roles": "broker,controller", "node.id": 1, "log.dirs": folder / name, "listeners": f"{listeners},CONTROLLER://{controller}",
@@ -55,14 +58,12 @@ class Broker:
             java = ["java", "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", os.environ["KAFKA_LIBS"] + "/*"]
             subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 21 + "Q", "-c", path, "--standalone"], check=True, capture_output=True)
             command = [*java, "kafka.Kafka", path]
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        assert attacks.eventually(lambda: attacks.outcome_of(lambda _: self.client().is_served(), None) == "True", 120), f"{name} failed to start"
+        super().__init__(command, folder / f"{name}.log")
 
-    def __enter__(self):
+    def start(self):
+        super().start()
+        self.wait_until(f"the start of {self.name}", lambda: self.client().is_served(), ignoring=OSError)
         return self
-
-    def __exit__(self, *_):
-        self.process.kill()
 
     def client(self):
         return lab.Client(self.ports["PLAINTEXT"])
@@ -116,7 +117,7 @@ def wire_round(broker, listener, number):
 
 
 def compare_wire(folder):
-    with Broker(folder, "corelog") as ours, Broker(folder, "kafka") as kafka:
+    with TlsBroker(folder, "corelog") as ours, TlsBroker(folder, "kafka") as kafka:
         age(ours)
         age(kafka)
         turns = [(broker, listener) for broker in (ours, kafka) for listener in broker.ports]
@@ -129,7 +130,7 @@ def compare_wire(folder):
 
 
 def handshakes(folder, certificate, resumes, count=1500):
-    with Broker(folder, f"handshakes-{certificate}-{resumes}", certificate) as broker:
+    with TlsBroker(folder, f"handshakes-{certificate}-{resumes}", certificate) as broker:
         context, session, before = broker.context(), None, broker.cpu_s()
         for _ in range(count):
             client = lab.Client(broker.ports["SSL"])
@@ -154,7 +155,7 @@ def authorisation(folder, topics=500, requests=400):
     names = [f"team-{number}.orders" for number in range(topics)]
     body = struct.pack(">hhii", -1, -1, 1000, topics) + b"".join(wire.text(name) + struct.pack(">iii", 1, 7, 0) for name in names)
     guard = {"authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
-    with Broker(folder, "open") as plain, Broker(folder, "guarded", **guard) as guarded:
+    with TlsBroker(folder, "open") as plain, TlsBroker(folder, "guarded", **guard) as guarded:
         clients = {broker: broker.client() for broker in (plain, guarded)}
         for client in clients.values():
             client.request("CreateTopics", 7, {"Topics": [{"Name": name, "NumPartitions": 1, "ReplicationFactor": 1} for name in names], "timeoutMs": 30000})
@@ -176,7 +177,7 @@ def authorisation(folder, topics=500, requests=400):
 
 
 def flood(folder):
-    with Broker(folder, "flooded") as broker:
+    with TlsBroker(folder, "flooded") as broker:
         age(broker)
         hello, p99 = attacks.hello(broker), {False: [], True: []}
         broker.client().create("calm", 4)
@@ -193,7 +194,7 @@ def flood(folder):
             sockets.clear()
             time.sleep(1)
         calm, flooded = (statistics.median(p99[it]) for it in (False, True))
-        maximum = lab.status_mib(broker.process.pid, "VmHWM")
+        maximum = int(broker.peak_memory())
         say(f"{attacks.FLOOD} half-open handshakes: a producer's p99 {flooded:.2f} ms, without {calm:.2f} ({flooded / calm:.2f} times); {maximum} MiB of 1024")
 
 

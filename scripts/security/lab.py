@@ -7,10 +7,8 @@ import hmac
 import ipaddress
 import json
 import os
-import socket
 import ssl
 import struct
-import subprocess
 import time
 from pathlib import Path
 
@@ -20,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 import wire
+from brokers import Broker, free_port
 
 PEM = serialization.Encoding.PEM
 MEMORY = 512 << 20
@@ -29,12 +28,6 @@ METRICS_TOKEN, KEY_PASSWORD, TOKEN_KEY = "Metrics-Secret-34567", "Key-Secret-4",
 
 def b64(data):
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 class Certificate:
@@ -91,7 +84,7 @@ class Issuer:
         return key.sign if name == "ed" else lambda data: key.sign(data, padding.PKCS1v15(), getattr(hashes, f"SHA{alg[2:]}")())
 
 
-class Lab:
+class Lab(Broker):
     """A one-node cluster. The PLAINTEXT listener is for test setup: ANONYMOUS has all permissions there."""
 
     def __init__(self, folder):
@@ -118,10 +111,8 @@ class Lab:
                  f"--scram-users users --http 127.0.0.1:{self.ports['http']} --metrics-auth metrics --audit-log audit "
                  f"--controllers 1@127.0.0.1:{self.ports['nodes']} --cluster-secret secret")
         environment = {**os.environ, "KEY_PASSWORD": KEY_PASSWORD, "CORELOG_LOG": "debug"}
-        self.process = subprocess.Popen([os.environ["BROKER"], *flags.split()], cwd=folder, env=environment, stderr=open(folder / "log", "w"))
-        while "listening on" not in self.text("log"):
-            assert self.process.poll() is None, self.text("log")
-            time.sleep(0.05)
+        super().__init__([os.environ["BROKER"], *flags.split()], folder / "log", cwd=folder, env=environment)
+        self.start().wait_until_started()
         self.operator = self.connect("PLAINTEXT")
         assert self.operator.is_served()
 
@@ -130,7 +121,7 @@ class Lab:
 
     def held(self):
         """Returns the memory in MiB and the number of descriptors."""
-        return status_mib(self.process.pid, "VmRSS"), len(os.listdir(f"/proc/{self.process.pid}/fd"))
+        return int(self.memory()), self.descriptors()
 
     def forget_peak(self):
         Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
@@ -157,10 +148,6 @@ class Lab:
         client = self.connect()
         assert client.plain(name, PASSWORDS[name]) == 0
         return client
-
-
-def status_mib(pid, name):
-    return int(Path(f"/proc/{pid}/status").read_text().split(f"{name}:")[1].split()[0]) >> 10
 
 
 class Client(wire.Client):

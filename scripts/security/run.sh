@@ -12,7 +12,7 @@ HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd); TARGET=${C
 [ -n "${BROKER:-}" ] || for BROKER in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BROKER" ] || break; done
 . "$ROOT/scripts/lib/python-client.sh"
 "$PYTHON" -c 'import cryptography' 2>/dev/null || "$VENV/bin/pip" install --quiet --disable-pip-version-check cryptography
-export BROKER PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/chaos/faults
+export BROKER
 ulimit -n "$(ulimit -Hn)"
 [ "${1:-}" = --bench ] || exec "$PYTHON" "$HERE/attacks.py" "$@"
 . "$ROOT/scripts/lib/kafka-libs.sh"

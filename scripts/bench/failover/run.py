@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 
+from brokers import wait_until
 from confluent_kafka import ElectionType, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -88,15 +89,6 @@ class Java(threading.Thread):
                 self.firsts[kind, int(number)] = round(float(rest), 3)
 
 
-def wait_for(what, has_arrived):
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := has_arrived()):
-        if time.monotonic() > deadline:
-            sys.exit(f"failover: timed out waiting for {what} after {TIMEOUT} s")
-        time.sleep(0.1)
-    return result
-
-
 def healthy(bootstrap):
     asked = subprocess.run([os.environ["BROKER"], "cluster", "status", "--json", "-b", bootstrap], capture_output=True)
     status = json.loads(asked.stdout) if asked.returncode == 0 else None
@@ -108,7 +100,7 @@ def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     admin.elect_leaders(ElectionType.PREFERRED).result()
     # librdkafka checks its timeouts once per second. Spread the faults over that interval.
     time.sleep(calm + random.random())
-    status = wait_for("a healthy cluster", lambda: healthy(bootstrap))
+    status = wait_until("a healthy cluster", lambda: healthy(bootstrap), TIMEOUT)
     victim = status["controller"] if of_controller else (status["controller"] + 1) % 3
     partitions = admin.list_topics(TOPIC, timeout=TIMEOUT).topics[TOPIC].partitions
     led, pid, firsts = [number for number, it in partitions.items() if it.leader == victim], int(cluster("pid", victim)), {}
@@ -118,13 +110,13 @@ def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     if kind == "pause":
         time.sleep(PAUSE)
         os.kill(pid, signal.SIGCONT)
-    wait_for("an acknowledgement of each partition", lambda: len(firsts) == PARTITIONS)
-    wait_for("a response to each Java client", lambda: len(java.firsts) == PARTITIONS + 2 * GROUPS)
+    wait_until("an acknowledgement of each partition", lambda: len(firsts) == PARTITIONS, TIMEOUT)
+    wait_until("a response to each Java client", lambda: len(java.firsts) == PARTITIONS + 2 * GROUPS, TIMEOUT)
     back = time.monotonic()
     if kind == "kill":
         cluster("kill", victim)
         cluster("launch", victim)
-    wait_for("a healthy cluster", lambda: healthy(bootstrap))
+    wait_until("a healthy cluster", lambda: healthy(bootstrap), TIMEOUT)
     return {
         "kind": kind,
         "of_controller": of_controller,

@@ -7,6 +7,7 @@ import os
 import time
 
 import bench
+from brokers import free_port
 
 from . import install
 from .processes import Meter, RunFailed, RunLength, find_number, run_client
@@ -20,7 +21,7 @@ class Deployment:
     """One or three nodes of Corelog or Kafka, whose topics hold at most --max-gb of records."""
 
     def __init__(self, product, node_count, options):
-        self.product, self.options, self.tls_port = product, options, bench.free_port()
+        self.product, self.options, self.tls_port = product, options, free_port()
         self.certificates = bench.DATA / "certificates"
         if not self.certificates.exists():
             run_client(bench.NEW, "cert", self.certificates, "--node", "127.0.0.1")

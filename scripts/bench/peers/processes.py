@@ -4,7 +4,6 @@ import contextlib
 import os
 import re
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import bench
 import counters
+from brokers import Broker, eventually, free_port, is_listening
 
 # Seconds after which a client counts as hung. Runs are planned to last at most 30 seconds.
 CLIENT_TIMEOUT = 90
@@ -50,27 +50,22 @@ def kill_group(process):
         process.wait()
 
 
-class Server:
+class Server(Broker):
     """A server in its own process group. It starts on first use, so a failed start is reported as a failed run."""
 
     def __init__(self, name):
-        self.dir, self.port, self.process = bench.DATA / name, bench.free_port(), None
+        self.dir, self.port = bench.DATA / name, free_port()
         self.dir.mkdir()
+        super().__init__(None, self.dir / "log", cwd=self.dir, start_new_session=True)
 
     def ensure_started(self, words, **environment):
         if self.process is None:
-            with open(self.dir / "log", "w") as log:
-                self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.dir,
-                                                env={**os.environ, **environment}, start_new_session=True)
-            end = time.monotonic() + bench.START_SECONDS
-            while self.process.poll() is None and not self.is_listening() and time.monotonic() < end:
-                time.sleep(0.1)
-        if self.process.poll() is not None:
-            raise RunFailed(f"the server has exited: {(self.dir / 'log').read_text()[-600:]}")
-
-    def is_listening(self):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+            self.command = words
+            self.options["env"] = {**os.environ, **environment}
+            self.start()
+            eventually(lambda: self.ended() or is_listening(self.port), bench.START_SECONDS)
+        if self.ended():
+            raise RunFailed(f"the server has exited: {self.printed()[-600:]}")
 
     def close(self):
         kill_group(self.process)

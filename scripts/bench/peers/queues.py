@@ -3,7 +3,7 @@
 import contextlib
 import os
 
-import bench
+from brokers import free_port
 
 from . import install
 from .processes import JavaClient, Meter, RunFailed, RunLength, Server, find_number, java, run_client
@@ -61,7 +61,7 @@ class RabbitMq(Queue):
             f"listeners.tcp.1 = 127.0.0.1:{self.server.port}\ndistribution.listener.interface = 127.0.0.1\n")
         self.server.ensure_started(
             [home / "lib/rabbitmq/sbin/rabbitmq-server"], PATH=f"{home / 'bin'}:{os.environ['PATH']}", HOME=directory,
-            ERL_EPMD_PORT=mapper_port, RABBITMQ_NODENAME="bench@localhost", RABBITMQ_DIST_PORT=str(bench.free_port()),
+            ERL_EPMD_PORT=mapper_port, RABBITMQ_NODENAME="bench@localhost", RABBITMQ_DIST_PORT=str(free_port()),
             RABBITMQ_CONFIG_FILE=directory / "rabbitmq.conf", RABBITMQ_MNESIA_BASE=directory / "data",
             RABBITMQ_LOG_BASE=directory, RABBITMQ_PID_FILE=directory / "pid",
             RABBITMQ_ENABLED_PLUGINS_FILE=directory / "plugins")

@@ -6,11 +6,13 @@ import time
 from dataclasses import dataclass
 from typing import Callable
 
+from brokers import Failure
+
 from .processes import RunFailed, settle
 from .results import METRICS, number
 
-# bench.py reports a broker's failure with SystemExit.
-FAILURES = (RunFailed, OSError, EOFError, subprocess.SubprocessError, SystemExit)
+# bench.py reports a failure of loadgen with SystemExit.
+FAILURES = (RunFailed, Failure, OSError, EOFError, subprocess.SubprocessError, SystemExit)
 # A warm-up ends early at this mean number of failures per trial.
 MAX_WARMUP_FAILURES = 3
 

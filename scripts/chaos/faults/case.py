@@ -10,12 +10,12 @@ import pathlib
 import resource
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
 import time
 
+from brokers import Broker, eventually, free_port, wait_until
 from others import Others
 from wire import Client
 
@@ -71,7 +71,7 @@ class Case:
     def start(self, memory=256, journal=64, *, data=None, timed=True, must=True, wait=30, **more):
         """Starts a broker; memory and journal are in MiB. `timed` checks the startup time. `must` aborts the case on
         failure."""
-        broker = Broker(self, data or self.work / "data", memory, journal, wait=wait, **more)
+        broker = CaseBroker(self, data or self.work / "data", memory, journal, wait=wait, **more)
         self.brokers.append(broker)
         if not broker.ready and must:
             how = (
@@ -122,7 +122,7 @@ class Case:
 
     def clean_up(self):
         for broker in self.brokers:
-            broker.end()
+            broker.kill()
         for step in reversed(self.undo):
             step()
         shutil.rmtree(self.work, ignore_errors=True)
@@ -145,7 +145,9 @@ class Case:
         return mount
 
 
-class Broker:
+class CaseBroker(Broker):
+    """A broker that starts at once, and records its peak memory and whether it has crashed."""
+
     def __init__(self, case, data, memory, journal, *, wait, flags=(), descriptors=None, cores=None, settings=()):
         self.how = dict(
             memory=memory,
@@ -158,95 +160,42 @@ class Broker:
         )
         self.bound = MEMORY_FACTOR * memory + MEMORY_SLACK_MIB
         self.data, self.port, self.peak, self.died, self.abandoned = data, free_port(), 0.0, None, False
-        self.log = case.work / f"log-{len(case.brokers)}"
         command = [case.binary, "serve", "--data-dir", data, "--listen", f"127.0.0.1:{self.port}"]
         command += ["--cores", cores or CORES, "--memory", f"{memory}MiB"]
         command += ["--journal", f"{journal}MiB"] if journal else []
         for setting in ("group.initial.rebalance.delay.ms=0", *settings):
             command += ["--set", setting]
+        super().__init__(
+            [*command, *flags],
+            case.work / f"log-{len(case.brokers)}",
+            env={**os.environ, "CORELOG_LOG": "info"},
+            preexec_fn=lambda: begin(descriptors),
+        )
         began = time.monotonic()
-        with open(self.log, "wb") as log:
-            self.process = subprocess.Popen(
-                [*map(str, command), *flags],
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env={**os.environ, "CORELOG_LOG": "info"},
-                preexec_fn=lambda: begin(descriptors),
-            )
-        self.ready = False
-        while not self.ready and not self.ended() and time.monotonic() - began < wait:
-            time.sleep(0.01)
-            self.ready = "listening on" in self.printed()
+        self.start()
+        eventually(lambda: self.has_started() or self.ended(), wait, interval_s=0.01)
+        self.ready = self.has_started()
         self.start_seconds = time.monotonic() - began
-
-    def ended(self):
-        return self.process.poll() is not None
-
-    def status(self, key):
-        try:
-            for line in open(f"/proc/{self.process.pid}/status"):
-                if line.startswith(key + ":"):
-                    return int(line.split()[1]) / 1024
-        except (FileNotFoundError, ProcessLookupError):
-            pass
-        return 0.0
-
-    def memory(self):
-        """Current resident memory in MiB."""
-        return self.status("VmRSS")
 
     def watermark(self):
         """Peak resident memory in MiB."""
-        self.peak = max(self.peak, self.status("VmHWM"))
+        self.peak = max(self.peak, self.peak_memory())
         return self.peak
 
-    def cpu(self):
-        """Cumulative CPU time in seconds."""
-        fields = open(f"/proc/{self.process.pid}/stat").read().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    def descriptors(self):
-        return len(os.listdir(f"/proc/{self.process.pid}/fd"))
-
-    def printed(self):
-        return self.log.read_text(errors="replace")
-
-    def last_message(self):
-        """Returns the most relevant log message: a panic, else the last error or warning, else the last line."""
-        lines = self.printed().splitlines() or ["nothing"]
-        for at, line in enumerate(lines):
-            if "panicked at" in line:
-                return " ".join(lines[at : at + 2])[:300]
-        worth = [line for line in lines if line.startswith("corelog: ") or " ERROR " in line or " WARN " in line]
-        return (worth or lines)[-1].strip()[-300:]
-
-    def ending(self):
-        return f"status {self.process.poll()}, last message: {self.last_message()}"
+    def abandon(self):
+        """Marks the end of the broker as intended. If it has already exited, the case fails when it finishes."""
+        self.watermark()
+        if self.ended():
+            self.died = self.ending()
+        self.abandoned = True
 
     def kill(self):
-        """Sends SIGKILL. If the broker had already exited, the case fails when it finishes."""
-        self.watermark()
-        if self.ended():
-            self.died = self.ending()
-        self.abandoned = True
-        self.end()
+        self.abandon()
+        super().kill()
 
-    def stop(self, max_wait=60):
-        """Sends SIGTERM. Returns the exit status, or None on timeout."""
-        self.watermark()
-        if self.ended():
-            self.died = self.ending()
-        self.abandoned = True
-        self.process.send_signal(signal.SIGTERM)
-        try:
-            return self.process.wait(max_wait)
-        except subprocess.TimeoutExpired:
-            self.end()
-            return None
-
-    def end(self):
-        self.process.kill()
-        self.process.wait()
+    def stop(self, timeout_s=60):
+        self.abandon()
+        return super().stop(timeout_s)
 
 
 def begin(descriptors):
@@ -262,12 +211,6 @@ def many_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
 def sh(*command):
     done = subprocess.run([str(word) for word in command], check=True, capture_output=True, text=True)
     return done.stdout.strip()
@@ -275,23 +218,4 @@ def sh(*command):
 
 def unmount(mount):
     """Unmounts with retries: a killed process's in-flight I/O keeps the filesystem busy for a moment."""
-    until = time.monotonic() + 20
-    while True:
-        try:
-            return sh("umount", mount)
-        except subprocess.CalledProcessError:
-            if time.monotonic() > until:
-                raise
-            time.sleep(0.2)
-
-
-def size_mib(folder):
-    """Returns a directory's disk usage in MiB. Tolerates concurrent deletions."""
-    total = 0
-    for root, _, names in os.walk(folder):
-        for name in names:
-            try:
-                total += os.lstat(os.path.join(root, name)).st_blocks * 512
-            except FileNotFoundError:
-                pass
-    return total / 2**20
+    wait_until(f"unmounting {mount}", lambda: sh("umount", mount) is not None, 20, ignoring=subprocess.CalledProcessError)

@@ -15,7 +15,7 @@ import time
 import traceback
 
 HERE = pathlib.Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE), str(HERE / "cases")]
+sys.path[:0] = [str(HERE), str(HERE / "cases"), str(HERE.parents[1] / "lib")]
 PASSED, FAILED, FAILED_IN_TIME, SKIPPED = 0, 1, 3, 77
 
 

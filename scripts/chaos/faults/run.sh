@@ -22,7 +22,7 @@
 #   - each request succeeds or is rejected with an error code, and no acknowledged record is lost
 #
 # Files: cases/ has one file per case, case.py manages brokers and the common rules, others.py runs the unrelated
-# clients, wire.py and schema.py are a minimal Kafka client, and run.py is the runner.
+# clients, and run.py is the runner.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}

@@ -22,12 +22,11 @@ import traceback
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-HERE = pathlib.Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent / "faults"))
 import wire
 from maintenance import Maintenance
 from values import number_of, value_of
 
+HERE = pathlib.Path(__file__).resolve().parent
 CHECKED, CHECKED_PARTITIONS = "checked", 8
 LEDGER, LEDGER_PARTITIONS = "ledger", 4
 IDLE_TOPICS, IDLE_PARTITIONS = 48, 25

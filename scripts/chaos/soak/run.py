@@ -6,8 +6,6 @@ import os
 import pathlib
 import random
 import shutil
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -15,6 +13,7 @@ import threading
 import time
 
 import stats
+from brokers import Broker, Failure, exit_on_sigterm, free_port, size_mib
 from stats import Row, Sample
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -28,86 +27,46 @@ BULK_SHARE, SMALL_SHARE, READ_AT = 0.33, 0.17, 0.6
 BULK_MB_PER_S, SMALL_PER_S = 76, 4000
 
 
-class Broker:
+class SoakBroker(Broker):
     """The broker process, restarted on the same data after each kill."""
 
     def __init__(self, binary, work):
-        self.binary, self.data, self.log = binary, work / "data", work / "broker.log"
-        self.port, self.metrics_port = free_port(), free_port()
-        options = subprocess.run([binary, "serve", "--help"], capture_output=True, text=True).stdout
-        self.serves_metrics = "--http" in options
-        self.process, self.peak_mib, self.incarnations, self.slowest_start = None, 0.0, 0, 0.0
-        # Set while the broker accepts connections.
-        self.up = threading.Event()
-
-    def start(self):
-        command = [self.binary, "serve", "--data-dir", self.data, "--listen", f"127.0.0.1:{self.port}"]
+        self.data = work / "data"
+        self.port, self.http_port = free_port(), free_port()
+        command = [binary, "serve", "--data-dir", self.data, "--listen", f"127.0.0.1:{self.port}"]
+        command += ["--http", f"127.0.0.1:{self.http_port}"]
         command += ["--memory", f"{MEMORY_MIB}MiB", "--set", "group.initial.rebalance.delay.ms=100"]
         # Otherwise a producer's metadata request would recreate a deleted topic with one partition.
         command += ["--set", "auto.create.topics.enable=false"]
         command += ["--set", "log.retention.check.interval.ms=10000", "--set", "log.cleaner.backoff.ms=5000"]
-        command += ["--http", f"127.0.0.1:{self.metrics_port}"] if self.serves_metrics else []
+        super().__init__(command, work / "broker.log")
+        self.peak_mib, self.incarnations, self.slowest_start = 0.0, 0, 0.0
+        # Set while the broker accepts connections.
+        self.up = threading.Event()
+
+    def start(self):
         began = time.monotonic()
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen([str(word) for word in command], stdout=log, stderr=log)
-        while not responds(self.port):
-            if self.process.poll() is not None or time.monotonic() - began > 60:
-                raise Ended(f"the broker failed to start: {self.last_message()}")
-            time.sleep(0.02)
+        super().start()
+        self.wait_until_started(60)
         self.incarnations += 1
         self.up.set()
         self.slowest_start = max(self.slowest_start, time.monotonic() - began)
 
     def watch(self):
         """Records the peak memory of the current process."""
-        if self.process.poll() is not None:
-            raise Ended(f"the broker exited unexpectedly, status {self.process.returncode}: {self.last_message()}")
-        self.peak_mib = max(self.peak_mib, stats.status(self.process.pid, "VmHWM"))
+        self.check_running()
+        self.peak_mib = max(self.peak_mib, self.peak_memory())
 
     def sample(self, at):
-        return Sample(self.process.pid, self.metrics_port if self.serves_metrics else None, at)
+        return Sample(self.process.pid, self.http_port, at)
 
-    def kill(self):
+    def crash(self):
         self.watch()
         self.up.clear()
-        self.process.kill()
-        self.process.wait()
-
-    def stop(self):
-        self.process.terminate()
-        try:
-            return self.process.wait(120)
-        except subprocess.TimeoutExpired:
-            return None
-
-    def last_message(self):
-        return " ".join(self.log.read_text(errors="replace").split("\n")[-4:])[-500:]
+        self.kill()
 
     def disk_gb(self):
-        total = 0
-        for root, _, names in os.walk(self.data):
-            for name in names:
-                try:
-                    total += os.lstat(os.path.join(root, name)).st_blocks * 512
-                except FileNotFoundError:
-                    pass
-        return total / 1e9
-
-
-class Ended(Exception):
-    """The run cannot continue."""
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
-def responds(port):
-    with socket.socket() as probe:
-        probe.settimeout(1)
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+        return size_mib(self.data) * 2**20 / 1e9
 
 
 class Bulk:
@@ -213,7 +172,7 @@ class Soak:
         self.minute_s = min(60.0, max(10.0, self.seconds / 12))
         self.work = pathlib.Path(options.work or tempfile.mkdtemp(prefix="corelog-soak-"))
         self.rng = random.Random(options.seed)
-        self.broker = Broker(options.broker, self.work)
+        self.broker = SoakBroker(options.broker, self.work)
         self.rows, self.kills, self.began = [], [], time.monotonic()
         self.quiet_s = min(3600.0, self.seconds / 2) if self.seconds < 7200 else 3600.0
 
@@ -267,7 +226,7 @@ class Soak:
                 print(self.rows[-1], flush=True)
                 before, disturbed, next_row = after, False, next_row + self.minute_s
             if clients.failures:
-                raise Ended(f"a client failed: {clients.failures[0]}")
+                raise Failure(f"a client failed: {clients.failures[0]}")
 
     def next_kill(self, after):
         """Schedules a kill every five to ten minutes, or one or two kills in a short run."""
@@ -275,7 +234,7 @@ class Soak:
 
     def kill(self):
         self.kills.append(self.now())
-        self.broker.kill()
+        self.broker.crash()
         time.sleep(self.rng.uniform(0, 2))
         self.broker.start()
 
@@ -306,9 +265,7 @@ class Soak:
         return failed == 0
 
     def clean_up(self, well):
-        if self.broker.process and self.broker.process.poll() is None:
-            self.broker.process.kill()
-            self.broker.process.wait()
+        self.broker.kill()
         if well:
             shutil.rmtree(self.work, ignore_errors=True)
         else:
@@ -347,7 +304,7 @@ def main():
     soak, well = Soak(options), False
     try:
         well = soak.run()
-    except Ended as why:
+    except Failure as why:
         print(f"FAIL  the run was aborted: {why}")
         print("soak: 0 passed, 1 failed")
     finally:
@@ -356,8 +313,7 @@ def main():
 
 
 if __name__ == "__main__":
-    # Exit normally on a signal, so that the broker is stopped.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    exit_on_sigterm()
     sys.stdout.reconfigure(line_buffering=True)
     status = main()
     sys.stdout.flush()

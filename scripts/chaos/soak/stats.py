@@ -1,6 +1,6 @@
 """Samples broker statistics every minute and checks them for leaks and slowdown.
 
-Values come from the broker's HTTP port, or from /proc if it has none.
+Values come from the broker's HTTP port, or from /proc if it does not respond.
 """
 
 import hashlib
@@ -9,6 +9,8 @@ import re
 import statistics
 import time
 import urllib.request
+
+from brokers import status_mib
 
 MEMORY_FACTOR, MEMORY_SLACK_MIB = 1.1, 32
 # Shorter runs cannot show drift, so their trends are reported but not checked.
@@ -19,13 +21,13 @@ MAX_DISK_GB, MIN_MB_PER_S, MIN_CONNECTIONS, MIN_PARTITIONS, MAX_HOT = 20, 20, 20
 class Sample:
     """The statistics at one point in time."""
 
-    def __init__(self, pid, metrics_port, at):
+    def __init__(self, pid, http_port, at):
         self.at, self.pid, self.reference_s = at, pid, reference()
-        self.served = scrape(metrics_port) if metrics_port else {}
+        self.served = scrape(http_port)
         fields = open(f"/proc/{pid}/stat").read().rsplit(")", 1)[1].split()
         ticks = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         self.cpu_s = self.one("process_cpu_seconds_total", ticks)
-        self.rss_mib = self.one("process_resident_memory_bytes", status(pid, "VmRSS") * 2**20) / 2**20
+        self.rss_mib = self.one("process_resident_memory_bytes", status_mib(pid, "VmRSS") * 2**20) / 2**20
         self.descriptors = int(self.one("process_open_fds", len(os.listdir(f"/proc/{pid}/fd"))))
         self.connections = self.one("corelog_connections")
         self.partitions = self.one("corelog_partitions")
@@ -70,14 +72,6 @@ def scrape(port):
         return {}
     pairs = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
     return {name: float(value) for name, value in pairs}
-
-
-def status(pid, key):
-    """A line of /proc/PID/status, in MiB."""
-    for line in open(f"/proc/{pid}/status"):
-        if line.startswith(key + ":"):
-            return int(line.split()[1]) / 1024
-    return 0.0
 
 
 def quantile(before, after, share):

@@ -3,7 +3,7 @@
 import os
 import random
 
-from case import size_mib
+from brokers import size_mib
 from wire import batch, record
 
 

@@ -11,7 +11,8 @@ import threading
 import time
 import urllib.request
 
-from case import free_port, many_descriptors
+from brokers import free_port
+from case import many_descriptors
 from wire import FETCH, Client, batch, fetch, record
 
 CONSUMERS, SECONDS = 20, 12
@@ -58,10 +59,10 @@ def measure(c, broker, wait_ms):
 
 
 def two(c):
-    metrics = f"127.0.0.1:{free_port()}"
-    broker = c.start(flags=("--http", metrics))
+    http = f"127.0.0.1:{free_port()}"
+    broker = c.start(flags=("--http", http))
     # Exclude the tail cache, which is expected to keep newly produced records.
-    kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
+    kept = lambda: broker.memory() - memory_used(http, "tail_cache")
     c.client(broker).create("t", 8)
     short = measure(c, broker, 20)
     before = kept()
@@ -84,10 +85,10 @@ def two(c):
 
 
 def gone(c):
-    metrics = f"127.0.0.1:{free_port()}"
-    broker = c.start(flags=("--http", metrics))
+    http = f"127.0.0.1:{free_port()}"
+    broker = c.start(flags=("--http", http))
     # Exclude the tail cache, which is expected to keep the other clients' records.
-    kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
+    kept = lambda: broker.memory() - memory_used(http, "tail_cache")
     client = c.client(broker)
     client.create("t", 8)
     with c.others(broker) as others:
@@ -130,9 +131,9 @@ def many(c):
         others.evaluate()
 
 
-def memory_used(metrics, memory_class):
+def memory_used(http, memory_class):
     """Returns the broker's reported memory use for one class, in MiB."""
-    with urllib.request.urlopen(f"http://{metrics}/metrics", timeout=10) as response:
+    with urllib.request.urlopen(f"http://{http}/metrics", timeout=10) as response:
         found = re.search(rf'^corelog_memory_used_bytes{{class="{memory_class}"}} (\d+)$', response.read().decode(), re.MULTILINE)
     return int(found[1]) / 2**20
 

@@ -3,7 +3,8 @@
 import struct
 import time
 
-from case import LONG, size_mib
+from brokers import size_mib
+from case import LONG
 from others import committed
 from wire import NONE, batch, record, text
 

@@ -7,7 +7,7 @@ encoded only once.
 import pathlib
 import struct
 
-SCHEMA = pathlib.Path(__file__).resolve().parents[3] / "engine/wire/src/protocol/schema/api.schema"
+SCHEMA = pathlib.Path(__file__).resolve().parents[2] / "engine/wire/src/protocol/schema/api.schema"
 NUMBERS = {"bool": ">?", "int8": ">b", "int16": ">h", "uint16": ">H", "int32": ">i", "int64": ">q", "float64": ">d"}
 LAST = 32767
 

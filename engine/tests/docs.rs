@@ -1,4 +1,4 @@
-//! Checks of the documentation and the vocabulary: links, paths, the size of the README, and retired words.
+//! Checks of the documentation and the vocabulary: links, paths, the README, the index, the examples and retired words.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -125,6 +125,28 @@ fn links_and_paths_in_all_pages_exist() {
 fn readme_is_a_short_front_page() {
     let bytes = std::fs::read_to_string(root().join("README.md")).unwrap().len();
     assert!(bytes <= MAX_README_BYTES, "README.md has {bytes} bytes; move details to server/docs or engine/docs");
+}
+
+#[test]
+fn index_links_to_every_user_page() {
+    let folder = Path::new("server/docs");
+    let index = std::fs::read_to_string(root().join(folder).join("README.md")).unwrap();
+    let files = text_files();
+    let pages = files.iter().filter_map(|(path, _)| path.strip_prefix(folder).ok()?.to_str());
+    let pages: Vec<_> = pages.filter(|name| name.ends_with(".md") && *name != "README.md").collect();
+    assert!(pages.len() > 20, "only {} pages were found", pages.len());
+    let missing: Vec<_> = pages.iter().filter(|name| !index.contains(&format!("]({name})"))).collect();
+    assert!(missing.is_empty(), "server/docs/README.md does not link to {missing:?}");
+}
+
+/// The interop checks run the files, so this test shows that the code on the page runs too.
+#[test]
+fn clients_page_shows_the_current_examples() {
+    let page = std::fs::read_to_string(root().join("server/docs/clients.md")).unwrap();
+    for path in ["server/examples/Orders.java", "server/examples/orders.py"] {
+        let source = std::fs::read_to_string(root().join(path)).unwrap();
+        assert!(page.contains(&source), "copy {path} into server/docs/clients.md");
+    }
 }
 
 #[test]

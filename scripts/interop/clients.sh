@@ -45,3 +45,21 @@ clients_checks() {
   if node_client; then client kafkajs node "$CLIENTS/kafkajs.js"; else unable kafkajs "cannot be installed"; fi
   if go_client; then client franz-go "$FRANZ"; else unable franz-go "cannot be built"; fi
 }
+
+# example TOPIC COMMAND...: runs an example of server/docs/clients.md, and checks its output and its group's offsets.
+example() {
+  local topic=$1; shift
+  create "$topic" 3
+  timeout "${CLIENT_LIMIT:-600}" "$@" "$BOOTSTRAP" "$topic" >"$WORK/out"
+  same "$(awk '$1 == "consumed" { print $2 }' "$WORK/out" | sort)" "$(seq -f order-%g 0 9)"
+  kafka $T.consumer.group.ConsumerGroupCommand --bootstrap-server "$BOOTSTRAP" --describe --group "$topic-billing" >"$WORK/out"
+  same "$(awk -v topic="$topic" '$2 == topic { sum += $4 } END { print sum }' "$WORK/out")" 10
+}
+python_example() {
+  python_client "$CONFLUENT_KAFKA"
+  example "orders-python-$RUN" "$PYTHON" "$ROOT/server/examples/orders.py"
+}
+examples_checks() {
+  check "example: Java" example "orders-java-$RUN" java "${JAVA_OPTIONS[@]}" -cp "$LIBS/*" "$ROOT/server/examples/Orders.java"
+  check "example: Python" python_example
+}

@@ -51,6 +51,7 @@ tools_start
 kcat_checks
 tools_checks
 clients_checks
+examples_checks
 protocol_checks
 share_checks
 real_input

@@ -1,39 +1,60 @@
-//! Versions of Corelog's own formats: inter-node messages, metadata records and files.
+//! Versions of Corelog's own formats: inter-node messages, metadata records, files and stored objects.
 //!
-//! One number covers all of them, and it is used in two ways:
+//! Only a release freezes a format. Until then a format changes in place, and [`FORMAT`] keeps the builds apart. A
+//! change of a released format needs a new [`Version`], which is used in two ways:
 //!
 //! - The cluster's *finalized version* is the level of the feature `corelog.version`. No node writes a record or file of
 //!   a later version, or depends on a later message. Until an operator raises the level, any node can be rolled back.
 //! - The two ends of an inter-node connection [negotiate](VersionOffer::negotiate) the version in which they encode
 //!   messages.
 //!
-//! Invariant: the formats of a version never change. The golden files in `engine/golden` pin them.
+//! Invariant: the formats of a released version never change. The golden files in `engine/golden` pin them.
 
 use std::fmt;
 
-/// A version of Corelog's formats. `server/docs/upgrading.md` lists the additions of each version.
+/// The *format number*, which data directories, journals, checkpoints, metadata logs, inter-node frames, manifests and
+/// backups carry. A build refuses all of them if they have another number. Raise it with every change in place.
+pub const FORMAT: u16 = 9;
+
+/// The error for an intact file whose format number is not [`FORMAT`]. Such a file must not be repaired or replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it has format {0}, but this build of Corelog reads only format {FORMAT}. Run the build that wrote it, or start \
+     this build on empty directories and copy the records with a Kafka client"
+)]
+pub struct OtherFormat(pub u16);
+
+impl OtherFormat {
+    /// Checks the format number of an intact file.
+    ///
+    /// # Errors
+    /// If `found` is not [`FORMAT`].
+    pub fn check(found: u16) -> Result<(), OtherFormat> {
+        if found == FORMAT { Ok(()) } else { Err(OtherFormat(found)) }
+    }
+}
+
+/// A version of Corelog's formats, as a level of the feature `corelog.version`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(pub u8);
 
 impl Version {
-    /// The formats of every build that does not know the feature `corelog.version`.
+    /// The first version. The frame header has its encoding in every version.
     pub const V1: Version = Version(1);
-    /// Adds the automatic restoration of votes, changes that take several metadata entries, and traffic classes.
-    pub const V2: Version = Version(2);
-    /// Adds tiered storage.
-    pub const V3: Version = Version(3);
-    /// Adds the features of Kafka 4.4, and replicates the time at which the leader received each record.
-    pub const V4: Version = Version(4);
-    /// Marks the latest snapshot in the logs of the group and transaction coordinators, and adds cluster operations and
-    /// the index of append times.
-    pub const V5: Version = Version(5);
-    /// Adds the connections through which one node's HTTP API sends a caller's requests to other brokers.
-    pub const V6: Version = Version(6);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
-    /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V6;
+    /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
+    pub const LATEST: Version = Version::V1;
+    /// The newest version that a release has frozen.
+    pub const RELEASED: Option<Version> = None;
+
+    /// A version that exists only in test builds, so that tests can upgrade a cluster. It adds a field to every
+    /// inter-node message. A node supports it only if `corelog.version.max` names it.
+    #[cfg(feature = "sim")]
+    pub const NEXT: Version = Version(Version::LATEST.0 + 1);
+    /// The highest value of `corelog.version.max` that takes effect: [`Version::LATEST`], or one more in test builds.
+    pub const MAX: Version = Version(Version::LATEST.0 + cfg!(feature = "sim") as u8);
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {
@@ -47,7 +68,7 @@ impl Version {
 
     /// Returns every version that this build supports, oldest first.
     pub fn all() -> impl Iterator<Item = Version> {
-        (Version::OLDEST.0..=Version::LATEST.0).map(Version)
+        (Version::OLDEST.0..=Version::MAX.0).map(Version)
     }
 }
 
@@ -91,9 +112,9 @@ impl VersionOffer {
         u32::from_le_bytes([self.min.0, self.max.0, self.finalized.0, 0])
     }
 
-    /// Reverses [`VersionOffer::to_bits`]. Builds without negotiation send zero, which stands for version 1 alone.
+    /// Reverses [`VersionOffer::to_bits`].
     pub(crate) fn from_bits(bits: u32) -> VersionOffer {
-        let [min, max, finalized, _] = bits.to_le_bytes().map(|byte| Version(byte).max(Version::V1));
+        let [min, max, finalized, _] = bits.to_le_bytes().map(Version);
         VersionOffer { min, max, finalized }
     }
 }
@@ -143,8 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn offers_round_trip_and_zero_means_version_1() {
+    fn offers_round_trip() {
         assert_eq!(VersionOffer::from_bits(offer(2, 5).to_bits()), offer(2, 5));
-        assert_eq!(VersionOffer::from_bits(0), offer(1, 1));
     }
 }

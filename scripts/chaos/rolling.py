@@ -30,7 +30,7 @@ def start_load():
 
 
 def wait_until_healthy():
-    """Waits for `cluster status`, for builds that do not have the in-sync probe."""
+    """Waits until `cluster status` reports a healthy cluster."""
     deadline = time.monotonic() + 180
     while (status := corelog("status")).returncode != 0:
         require(time.monotonic() < deadline, f"the cluster did not become healthy:\n{status.stdout}{status.stderr}")
@@ -47,8 +47,6 @@ def roll(node, binary=NEW, empty_disk=False):
     began = time.monotonic()
     cluster("launch", node)
     cluster("in-sync", node)
-    if binary != NEW:
-        wait_until_healthy()
     build = "new" if binary == NEW else "old"
     print(f"  node {node} is in sync after {time.monotonic() - began:.1f} s ({build} build)", flush=True)
 

@@ -4,12 +4,11 @@
 # Usage: scripts/chaos/rolling.sh [PROCEDURE...]   (default: restart replace-disks)
 #   restart        stop and start each node
 #   replace-disks  empty each node's disk, with controller.auto.replace.disk
-#   upgrade        start with the previous build, upgrade two nodes, roll one back, upgrade all, then finalize
+#   upgrade        start with the older build, upgrade two nodes, roll one back, upgrade all, then finalize
 # Environment:
 #   BROKER        the binary under test (builds and uses the release build)
-#   OLD           for `upgrade`: the previous binary
-#   OLD_REVISION  for `upgrade` without OLD: the git revision to build. The default is the last commit before
-#                 Version::LATEST was raised
+#   OLD           for `upgrade`: the binary of the previous release. Without it, BROKER is upgraded to NEXT
+#   NEXT          for `upgrade` without OLD: a test build, which has a next version (builds one with the feature `sim`)
 #   MIXED_TEST    for `upgrade`: a shell command to run while the cluster has both builds, such as a fault test. It can
 #                 control the cluster with scripts/cluster.sh
 #   CLUSTER_PORT, CLUSTER_FLAGS, CLUSTER_NET  as in cluster.sh
@@ -19,18 +18,19 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
 [ $# -gt 0 ] || set -- restart replace-disks
 [ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet)
-if [[ " $* " == *" upgrade "* && -z "${OLD:-}" ]]; then
-  revision=${OLD_REVISION:-$(git -C "$ROOT" log -1 --format=%H -G'const LATEST: Version' -- engine/src/version.rs)^}
-  source=$TARGET/previous/$(git -C "$ROOT" rev-parse --short "$revision")
-  mkdir -p "$source"
-  git -C "$ROOT" archive "$revision" | tar -x -C "$source"
-  (cd "$source" && CARGO_TARGET_DIR=$source/target cargo build --release --quiet)
-  OLD=$source/target/release/corelog
+if [[ " $* " == *" upgrade "* && -z "${OLD:-}" && -z "${NEXT:-}" ]]; then
+  (cd "$ROOT" && CARGO_TARGET_DIR=$TARGET/next cargo build --release --quiet -p corelog --features engine/sim)
+  NEXT=$TARGET/next/release/corelog
 fi
 export OLD=${OLD:-} BROKER=${BROKER:-$TARGET/release/corelog} CLUSTER_PORT=${CLUSTER_PORT:-27000}
 export CLUSTER_FLAGS=${CLUSTER_FLAGS:---memory 512MiB --journal 64MiB}
 trap '"$ROOT/scripts/cluster.sh" wipe' EXIT
 for procedure in "$@"; do
-  "$PYTHON" -B "$ROOT/scripts/chaos/rolling.py" "$procedure"
+  builds=()
+  if [[ $procedure == upgrade && -z $OLD ]]; then
+    # Each build takes the highest version that it has.
+    builds=(OLD="$BROKER" BROKER="$NEXT" CLUSTER_SET=corelog.version.max=255)
+  fi
+  env "${builds[@]}" "$PYTHON" -B "$ROOT/scripts/chaos/rolling.py" "$procedure"
   "$ROOT/scripts/cluster.sh" wipe
 done

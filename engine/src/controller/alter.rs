@@ -112,8 +112,7 @@ fn records(
     Ok(records)
 }
 
-/// Rejects a new config value that exceeds the maximum length. Only changed values are checked, so a longer value
-/// stored before the limit existed may stay.
+/// Rejects a new config value that exceeds the maximum length.
 pub(super) fn check_length(value: &str) -> Result<(), ApiError> {
     if value.len() <= MAX_VALUE_BYTES {
         return Ok(());

@@ -279,7 +279,7 @@ fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym
     // Kafka does not reveal these authorizer settings.
     let is_authorizer_config = matches!(def.name, "super.users" | "allow.everyone.if.no.acl.found");
     let is_sensitive = def.kind == ConfigType::Password || is_authorizer_config;
-    // A static value, or one stored by an earlier version, may be too long for a response.
+    // A static value may be too long for a response.
     let is_shown = |value: &String| !is_sensitive && value.len() <= MAX_VALUE_BYTES;
     for synonym in &mut synonyms {
         synonym.value = synonym.value.take().filter(is_shown);
@@ -341,7 +341,7 @@ mod tests {
             MetadataRecord::TopicConfig { topic_id, name: name.clone(), value: Some(long.clone()) },
             MetadataRecord::BrokerConfig { broker: Some(1), name: "ssl.cipher.suites".to_owned(), value: Some(long) },
         ] {
-            image.apply(&record).expect("long values from earlier versions still apply");
+            image.apply(&record).expect("the image takes a value of any length");
         }
         for (resource, name) in [
             (ConfigResource::Topic("t".to_owned()), &*name),

@@ -12,9 +12,8 @@ use super::placement;
 use super::request::truncate_name;
 use crate::coordinator::CoordinatorKind;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord, features};
+use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::version::Version;
 
 /// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
 const MAX_PREFERRED_ELECTIONS: usize = 1_000;
@@ -101,11 +100,9 @@ pub(super) async fn reassign_all(
     results
 }
 
-/// Records that an operator has chosen the replicas of `partitions`. Older versions cannot record that.
+/// Records that an operator has chosen the replicas of `partitions`.
 pub(super) fn pin(context: &mut Context<'_>, topic_id: Uuid, partitions: Vec<i32>) {
-    if features::version(context.image) >= Version::V5 {
-        context.records.push(MetadataRecord::PinPartitions { topic_id, partitions });
-    }
+    context.records.push(MetadataRecord::PinPartitions { topic_id, partitions });
 }
 
 /// Moves leadership back to preferred leaders that are in sync (`auto.leader.rebalance.enable`).

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 
 use super::Context;
 use super::request::truncate_name;
-use crate::metadata::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS};
+use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::features::{
     CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, SHARE_VERSION, STREAMS_VERSION,
     find, level, max_version_of, version,
 };
 use crate::metadata::image::MetadataImage;
-use crate::metadata::min_isr::MIN_ISR_VERSION;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ApiError, ErrorCode};
 use crate::version::Version;
@@ -97,7 +96,6 @@ fn check_corelog_version(
         return Ok(());
     }
     let reasons = old.iter().map(|(_, reason)| reason.as_str()).collect::<Vec<_>>().join(", ");
-    // `corelog node decommission` may need the very level that such a node blocks.
     let down = old.iter().map(|(id, _)| *id).filter(|id| *id != settings.node_id && image.is_fenced(*id));
     let removals = down.map(|id| {
         let vote = image.voters.contains_key(&id).then(|| format!("`corelog cluster remove-controller {id}`"));
@@ -111,13 +109,12 @@ fn check_corelog_version(
     ))
 }
 
-/// Returns the record that sets the version of a new cluster to `max_version`, unless that version is implicit.
-pub(super) fn initial_version(max_version: Version) -> Option<MetadataRecord> {
-    let record = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: max_version.level() };
-    (max_version > Version::V1).then_some(record)
+/// Returns the record that sets the version of a new cluster.
+pub(super) fn initial_version(version: Version) -> MetadataRecord {
+    MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: version.level() }
 }
 
-/// Returns the record that enables share groups in a new cluster. As in Kafka, an existing cluster keeps its level.
+/// Returns the record that enables share groups in a new cluster.
 pub(super) fn enable_share_groups() -> MetadataRecord {
     MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 1 }
 }
@@ -125,51 +122,7 @@ pub(super) fn enable_share_groups() -> MetadataRecord {
 /// Removes per-broker values of `min.insync.replicas`, as Kafka does when ELR is enabled.
 fn clear_per_broker_min_isr(image: &MetadataImage) -> impl Iterator<Item = MetadataRecord> {
     let own = image.broker_configs.iter().filter(|(_, configs)| configs.contains_key(MIN_INSYNC_REPLICAS));
-    own.map(|(broker, _)| clear_min_isr(Some(*broker)))
-}
-
-fn clear_min_isr(broker: Option<i32>) -> MetadataRecord {
-    MetadataRecord::BrokerConfig { broker, name: MIN_INSYNC_REPLICAS.to_owned(), value: None }
-}
-
-pub(super) fn enable_min_isr_version() -> MetadataRecord {
-    MetadataRecord::Feature { name: MIN_ISR_VERSION.to_owned(), level: 1 }
-}
-
-/// Returns the metadata records that enable the [`MIN_ISR_VERSION`] feature on a cluster created by an older Corelog
-/// version. Returns no records until every node supports the feature.
-///
-/// The feature changes how `min.insync.replicas` is determined. Enabling it never lowers a topic's effective value. The
-/// values that older versions stored automatically are handled as follows:
-///
-/// - The cluster-wide value of 1 is removed, because it would override static broker configs and the default.
-/// - Topic overrides stay, because they look the same as overrides set by an operator.
-pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
-    let supports = |id: &i32| image.node_infos.get(id).is_some_and(|node_info| node_info.supports(MIN_ISR_VERSION, 1));
-    let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);
-    if !image.has_legacy_min_isr() || !all_support() {
-        return Vec::new();
-    }
-    let mut records = vec![enable_min_isr_version()];
-    if image.broker_min_isr(MIN_INSYNC_REPLICAS) == Some((1, ConfigSource::DynamicDefaultBroker)) {
-        records.push(clear_min_isr(None));
-    }
-    let mut upgraded = image.clone();
-    records.iter().for_each(|record| {
-        upgraded
-            .apply(record)
-            .expect("the records that upgrade min.insync.replicas handling must apply to any metadata image")
-    });
-    // A setting that was ignored so far may be lower than the cluster-level value.
-    for topic in image.topics.values() {
-        if let Some((old, new)) = image.min_insync_replicas(topic).zip(upgraded.min_insync_replicas(topic))
-            && new < old
-        {
-            let (name, value) = (MIN_INSYNC_REPLICAS.to_owned(), Some(old.to_string()));
-            records.push(MetadataRecord::TopicConfig { topic_id: topic.id, name, value });
-        }
-    }
-    records
+    own.map(|(id, _)| MetadataRecord::BrokerConfig { broker: Some(*id), name: MIN_INSYNC_REPLICAS.into(), value: None })
 }
 
 fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), ApiError> {

@@ -9,10 +9,10 @@
 
 use std::collections::BTreeSet;
 
+use super::Context;
 use super::brokers::change_partitions;
 use super::entry_space::EntrySpace;
 use super::partition_change::{PartitionChange, has_pending_removal};
-use super::{Context, may_split_changes};
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{IsrChange, PartitionState};
@@ -112,33 +112,28 @@ pub(super) async fn update_elr_for_min_isr(context: &mut Context<'_>, after: &Me
     let topics = || topics.iter().filter_map(|id| before.topics.get(id).zip(after.topics.get(id)));
     let loses_elr =
         |state: &PartitionState, min| !state.elr.is_empty() && state.isr.len() >= state.effective_min_isr(min);
-    let may_split = may_split_changes(before);
-    if may_split {
-        context.space = EntrySpace::new(context.limits.entry_bytes);
-        let mut records = Vec::new();
-        for (old, new) in topics() {
-            let min = after.min_insync_replicas(new);
-            let changes = change_partitions(context, before, [old], |_, state, change| {
-                loses_elr(state, min).then(|| change().without_elr())
-            });
-            records.extend(changes.await);
-            if context.space.has_overflowed() {
-                if planted!(MinIsrBeforeElr) {
-                    return ElrUpdate::With(Vec::new());
-                }
-                return ElrUpdate::Before(records);
+    context.space = EntrySpace::new(context.limits.entry_bytes);
+    let mut records = Vec::new();
+    for (old, new) in topics() {
+        let min = after.min_insync_replicas(new);
+        let changes = change_partitions(context, before, [old], |_, state, change| {
+            loses_elr(state, min).then(|| change().without_elr())
+        });
+        records.extend(changes.await);
+        if context.space.has_overflowed() {
+            if planted!(MinIsrBeforeElr) {
+                return ElrUpdate::With(Vec::new());
             }
+            return ElrUpdate::Before(records);
         }
     }
     // The remaining ELRs are those just counted, and those of the partitions that the request itself changes.
     context.space = EntrySpace::new(usize::MAX);
     let mut records = Vec::new();
-    for (old, topic) in topics() {
-        let (old, new) = (before.min_insync_replicas(old), after.min_insync_replicas(topic));
+    for (_, topic) in topics() {
+        let min = after.min_insync_replicas(topic);
         let changes = change_partitions(context, after, [topic], |_, state, change| {
-            // An older broker notices an inherited minimum only through a partition record.
-            let is_new_min = state.effective_min_isr(old) != state.effective_min_isr(new);
-            (if may_split { loses_elr(state, new) } else { is_new_min }).then(|| change().with_new_partition_epoch())
+            loses_elr(state, min).then(|| change().with_new_partition_epoch())
         });
         records.extend(changes.await);
     }

@@ -44,7 +44,6 @@ use crate::metadata::image::ApplyError;
 use crate::metadata::{MetadataImage, MetadataRecord, Settings};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::stats::limits::{Limit, LimitTable};
-use crate::version::Version;
 use entry_space::EntrySpace;
 use isr::ElrUpdate;
 
@@ -109,11 +108,6 @@ impl MetadataLimits {
         limits[Limit::Partitions].sample(image.partition_count, self.partitions.saturating_sub(INTERNAL_PARTITIONS));
         limits[Limit::SettingBytes].sample(image.setting_bytes, self.config_bytes());
     }
-}
-
-/// Returns true if a change may take several metadata log entries. An older controller could not finish such a change.
-fn may_split_changes(image: &MetadataImage) -> bool {
-    crate::metadata::features::version(image) >= Version::V2
 }
 
 /// The result of handling a controller request.
@@ -283,7 +277,7 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
-        let mut after = match self.try_with_records(&context.records) {
+        let after = match self.try_with_records(&context.records) {
             Ok(after) => after,
             Err(error) => {
                 debug_assert!(
@@ -295,12 +289,10 @@ impl Controller {
                 return Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit: None };
             }
         };
-        // The upgrade accompanies the change that makes it possible, so that read-only requests write nothing.
-        if !context.records.is_empty() {
-            let upgrade = features::upgrade_min_isr(&after.image);
-            after = after.with_records(&upgrade);
-            context.records.extend(upgrade);
-        }
+        debug_assert!(
+            context.records.iter().all(|record| record.exists_in(crate::metadata::features::version(&self.image))),
+            "a new kind of metadata record must wait until the cluster has finalized its version"
+        );
         if !self.has_memory_for(request, &after) {
             let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, or \
                  increase --memory.";
@@ -345,7 +337,7 @@ impl Controller {
     }
 
     /// Returns the records that initialize a new cluster, or none if the cluster already has an id. `chosen_id` is the
-    /// cluster id that the operator wants clients to see; it needs [`Version::V4`].
+    /// cluster id that the operator wants clients to see.
     pub(crate) fn bootstrap_records(
         &self,
         instance_id: impl FnOnce() -> Uuid,
@@ -354,15 +346,13 @@ impl Controller {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        let version = self.settings.max_version();
         let records = [
             MetadataRecord::Cluster { id: instance_id().to_string() },
-            features::enable_min_isr_version(),
+            features::initial_version(self.settings.max_version()),
             features::enable_share_groups(),
         ];
-        let chosen_id = chosen_id.filter(|_| version >= Version::V4);
         let chosen_id = chosen_id.map(|id| MetadataRecord::ChosenClusterId { id: id.to_owned() });
-        records.into_iter().chain(features::initial_version(version)).chain(chosen_id).collect()
+        records.into_iter().chain(chosen_id).collect()
     }
 
     /// Applies records from the metadata log. `last_offset` is the offset of the last one.
@@ -380,7 +370,7 @@ impl Controller {
     fn context<'a>(&'a self, random: &'a mut dyn FnMut() -> u64, yield_budget: &'a YieldBudget) -> Context<'a> {
         let (image, settings) = (&self.image, &self.settings);
         let brokers = image.brokers.keys().copied().collect();
-        let space = EntrySpace::new(if may_split_changes(image) { self.limits.entry_bytes } else { usize::MAX });
+        let space = EntrySpace::new(self.limits.entry_bytes);
         Context {
             image,
             settings,

@@ -157,7 +157,7 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Keeps the minimum ISR size from rising before the reassignment is complete. Needs `corelog.version` 5.
+    /// Keeps the minimum ISR size from rising before the reassignment is complete.
     pub(super) fn keeping_min_isr(mut self) -> PartitionChange<'a> {
         self.after.keeps_min_isr = true;
         self

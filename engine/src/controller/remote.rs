@@ -15,9 +15,8 @@ use crate::metadata::configs::broker_configs::BrokerValues;
 use crate::metadata::configs::topic_configs::{TopicConfig, is_tiered};
 use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
 use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
-use crate::metadata::{MetadataImage, MetadataRecord, features, is_internal};
+use crate::metadata::{MetadataImage, MetadataRecord, is_internal};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::version::Version;
 
 type Configs = BTreeMap<String, String>;
 
@@ -304,9 +303,6 @@ pub(super) fn check_configs(
     }
     if !is_tiered(before) {
         check_store_is_enabled(context)?;
-    }
-    if features::version(context.image) < Version::V3 {
-        return invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`.".into());
     }
     check_is_not_compacted(topic, &config)?;
     config.check_local_retention().or_else(invalid)

@@ -15,6 +15,7 @@ use super::quotas::QuotaAlteration;
 use super::remote::{RemoteChange, RemoteRestore};
 use super::scram::ScramAlteration;
 use super::voters::QuorumState;
+use crate::link::field::variants;
 use crate::log::PartitionId;
 use crate::metadata::acls::{AclBinding, AclFilter};
 use crate::metadata::brokers::{Broker, Voter};
@@ -164,6 +165,43 @@ pub enum ControllerRequest {
         validate_only: bool,
     },
 }
+variants!(ControllerRequest {
+    1 => CreateTopics { topics, validate_only },
+    2 => DeleteTopics(topics),
+    3 => CreatePartitions { topics, validate_only },
+    4 => IncrementalAlterConfigs { resources, validate_only },
+    5 => AlterConfigs { resources, validate_only },
+    6 => AllocateProducerIds { count },
+    7 => RegisterBroker(broker),
+    8 => JoinCluster(registration),
+    9 => FenceBrokers(fencing),
+    10 => UnfenceBrokers(ids),
+    11 => AlterPartitions(changes),
+    12 => ElectLeaders { kind, partitions },
+    13 => Reassign { reassignments, may_change_factor },
+    14 => RebalanceLeaders,
+    15 => MaintainPartitions,
+    16 => UnregisterBroker(id),
+    17 => AddVoter(id, voter),
+    18 => RemoveVoter(id, directory_id),
+    19 => DescribeQuorum,
+    20 => CreateAcls(bindings),
+    21 => DeleteAcls(filters),
+    22 => AlterClientQuotas { alterations, validate_only },
+    23 => AlterUserScramCredentials(alterations),
+    24 => UpdateFeatures { updates, validate_only },
+    25 => AnnounceNode(introduction),
+    26 => InitScram { secret, first },
+    27 => CreateDelegationToken(id, token),
+    28 => SetDelegationTokenExpiry { id, expiry_ms, now_ms },
+    29 => RestoreLeaders(ids),
+    30 => RestoreVote(id, voter),
+    31 => ChangeRemote(changes),
+    32 => RestoreRemote(restore),
+    33 => UnregisterController(id),
+    34 => Operate(step),
+    35 => Operations(json),
+});
 
 /// A topic to create.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -314,6 +352,26 @@ pub enum ControllerReply {
     /// The response to an [`super::operations::api::OperationsRequest`], as JSON.
     Operations(Result<String, ApiError>),
 }
+variants!(ControllerReply {
+    1 => CreateTopics(results),
+    2 => DeleteTopics(results),
+    3 => CreatePartitions(results),
+    4 => AlterConfigs(results),
+    5 => AllocateProducerIds(result),
+    6 => RegisterBroker(result),
+    7 => JoinCluster(result),
+    8 => Pending(result),
+    9 => AlterPartitions(results),
+    10 => Partitions(results),
+    11 => Done(result),
+    12 => DescribeQuorum(result),
+    13 => CreateAcls(results),
+    14 => DeleteAcls(results),
+    15 => AlterClientQuotas(results),
+    16 => AlterUserScramCredentials(results),
+    17 => UpdateFeatures(result),
+    18 => Operations(result),
+});
 
 /// The result of creating one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]

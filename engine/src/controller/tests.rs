@@ -564,26 +564,23 @@ fn image_round_trips_through_records() {
 
 #[test]
 fn only_a_removed_voter_can_be_unregistered() {
-    for (level, after_removal) in [(3, Some(ErrorCode::ControllerIdNotRegistered)), (4, None)] {
-        let mut cluster = Cluster::new(&[]);
-        let voter = Voter { directory_id: Uuid([2; 16]), address: "host:9093".to_owned() };
-        let mut records = Vec::from([1, 2, 3].map(|id| MetadataRecord::Voter { id, voter: Some(voter.clone()) }));
-        records.push(MetadataRecord::Feature { name: crate::metadata::features::CORELOG_VERSION.to_owned(), level });
-        cluster.controller.apply(&records, 9).expect("the records apply");
-        let unregister = |cluster: &mut Cluster, id| match cluster.handle(ControllerRequest::UnregisterController(id)) {
-            ControllerReply::Done(result) => result.err().map(|rejected| rejected.error),
-            other => panic!("expected a Done reply: {other:?}"),
-        };
-        assert_eq!(unregister(&mut cluster, 2), Some(ErrorCode::InvalidRequest));
-        assert_eq!(unregister(&mut cluster, 7), Some(ErrorCode::ControllerIdNotRegistered));
-        cluster.handle(ControllerRequest::RemoveVoter(2, voter.directory_id));
-        let (image, mut again) = (cluster.controller.image().clone(), Cluster::new(&[]));
-        again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
-        assert_eq!(unregister(&mut again, 2), after_removal);
-        assert_eq!(unregister(&mut again, 2), Some(ErrorCode::ControllerIdNotRegistered));
-        cluster.handle(ControllerRequest::AddVoter(2, voter));
-        assert!(cluster.controller.image().removed_controllers.is_empty());
-    }
+    let mut cluster = Cluster::new(&[]);
+    let voter = Voter { directory_id: Uuid([2; 16]), address: "host:9093".to_owned() };
+    let records = Vec::from([1, 2, 3].map(|id| MetadataRecord::Voter { id, voter: Some(voter.clone()) }));
+    cluster.controller.apply(&records, 9).expect("the records apply");
+    let unregister = |cluster: &mut Cluster, id| match cluster.handle(ControllerRequest::UnregisterController(id)) {
+        ControllerReply::Done(result) => result.err().map(|rejected| rejected.error),
+        other => panic!("expected a Done reply: {other:?}"),
+    };
+    assert_eq!(unregister(&mut cluster, 2), Some(ErrorCode::InvalidRequest));
+    assert_eq!(unregister(&mut cluster, 7), Some(ErrorCode::ControllerIdNotRegistered));
+    cluster.handle(ControllerRequest::RemoveVoter(2, voter.directory_id));
+    let (image, mut again) = (cluster.controller.image().clone(), Cluster::new(&[]));
+    again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
+    assert_eq!(unregister(&mut again, 2), None);
+    assert_eq!(unregister(&mut again, 2), Some(ErrorCode::ControllerIdNotRegistered));
+    cluster.handle(ControllerRequest::AddVoter(2, voter));
+    assert!(cluster.controller.image().removed_controllers.is_empty());
 }
 
 #[test]

@@ -11,7 +11,6 @@ use super::request::{
 use super::{Context, alter, describe, elections, placement, remote};
 use crate::coordinator::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::configs::topic_configs;
 use crate::metadata::image::Topic;
 use crate::metadata::min_isr::default_min_isr;
@@ -163,7 +162,7 @@ fn create_one(
     budget: &mut PartitionBudget,
 ) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
-    let mut settings = settings(&topic.configs)?;
+    let settings = settings(&topic.configs)?;
     // A restored topic has worked with its configs, although a default may have changed since they were validated.
     match id {
         None => remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?,
@@ -173,12 +172,6 @@ fn create_one(
     let replication_factor = replicas[0].len();
     budget.reserve(context, &topic.name, replicas.len())?;
     let default_min = default_min_isr(replication_factor);
-    // Until every node is upgraded, an override is the only way to make older nodes apply the default.
-    if context.image.has_legacy_min_isr()
-        && context.image.inherited_min_isr(&topic.name).is_some_and(|(min, _)| min < default_min)
-    {
-        settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(default_min.to_string());
-    }
     let configs = describe::new_topic_entries(context.image, context.settings, &topic.name, &settings, default_min);
     let id = if validate_only { Uuid::ZERO } else { id.unwrap_or_else(|| new_id(context)) };
     let state = NewTopicState {

@@ -4,11 +4,10 @@
 //! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
 use super::Context;
+use crate::metadata::MetadataRecord;
 use crate::metadata::brokers::Voter;
 use crate::metadata::operations::Goal;
-use crate::metadata::{MetadataRecord, features};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::version::Version;
 
 /// The static config that lets the active controller restore the vote of a node whose disk was replaced.
 pub const AUTO_REPLACE_DISK: &str = "controller.auto.replace.disk";
@@ -73,9 +72,7 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
 /// UnregisterController next.
 pub(super) fn retire(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
     remove(context, id, directory_id)?;
-    if features::version(context.image) >= Version::V4 {
-        context.records.push(MetadataRecord::RemovedController { id, is_registered: true });
-    }
+    context.records.push(MetadataRecord::RemovedController { id, is_registered: true });
     Ok(())
 }
 

@@ -31,7 +31,6 @@ use bytes::Bytes;
 use crate::limits::{INCREMENTAL_STEP_BYTES, MAX_STEP_BYTES};
 use crate::protocol::{DecodeError, ErrorCode, Uuid};
 use crate::stats::limits::Limit;
-use crate::version::Version;
 use group::baselines::NewBaselines;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
@@ -102,8 +101,6 @@ pub(crate) struct Context<'a> {
     /// True if the wall clock jumped recently and may be wrong. While this is set, nothing is deleted because of its
     /// age, such as old committed offsets.
     pub clock_is_suspect: bool,
-    /// The cluster's finalized version, which limits the formats of the records to write.
-    pub version: Version,
     /// The topics that currently exist.
     pub topics: &'a Topics,
     /// Whether there is disk space to append records. If not, operations that need to write are rejected or postponed.
@@ -634,7 +631,6 @@ mod tests {
             now_ms: 0,
             wall_clock_ms: 0,
             clock_is_suspect: false,
-            version: Version::LATEST,
             topics: &topics,
             has_space: true,
             max_record_bytes: 1 << 20,

@@ -8,7 +8,7 @@
 //! A request with an older epoch of either kind is fenced.
 //!
 //! The state includes the number of completed records from the start offset on (KIP-1226), as reported by the partition
-//! leader. Records hold that number only from [`Version::V4`] on; until then it is unknown.
+//! leader.
 //!
 //! Invariant: a state's batches are sorted, do not overlap and lie at or after its start offset. Adjacent batches
 //! differ in delivery state or count.
@@ -26,7 +26,6 @@ use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 use crate::protocol::value::{decode_key, decode_value, record_type};
 use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
-use crate::version::Version;
 use pruning::LogPruner;
 use state::{Batch, ShareState, combine, snapshot_record, tombstone, update_record};
 use states::ShareStateMap;
@@ -281,7 +280,6 @@ impl ShareCoordinator {
             ShareAction::Read { leader_epoch } => ShareReply::Read(self.read(context, &mut step, &key, leader_epoch)),
             ShareAction::Write { state_epoch, leader_epoch, start_offset, batches, completed } => {
                 let batches = batches.iter().map(Batch::from).collect();
-                let completed = storable(context, completed);
                 let change = StateUpdate { state_epoch, leader_epoch, start_offset, completed, batches };
                 ShareReply::Done(self.write(context, &mut step, &key, change))
             }
@@ -319,7 +317,7 @@ impl ShareCoordinator {
             state_epoch,
             leader_epoch: 0,
             start_offset,
-            completed: storable(context, (start_offset >= 0).then_some(0)),
+            completed: (start_offset >= 0).then_some(0),
             created_ms: now_ms,
             written_ms: now_ms,
             batches: Vec::new(),
@@ -553,11 +551,6 @@ struct StateUpdate {
     start_offset: i64,
     completed: Option<i32>,
     batches: Vec<Batch>,
-}
-
-/// Returns the number of completed records if the cluster's version can store it.
-fn storable(context: &Context<'_>, completed: Option<i32>) -> Option<i32> {
-    completed.filter(|_| context.version >= Version::V4)
 }
 
 /// Decodes Kafka's `DeliveryCompleteCount` field, in which −1 means unknown.

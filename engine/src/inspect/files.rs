@@ -254,9 +254,10 @@ fn dump_groups(bytes: &Bytes, emit: LineSink<'_>) -> io::Result<()> {
                 .with("syncedUpTo", header.synced_up_to)
                 .with("hasNextFile", header.span.has_next_file),
         ),
-        None => emit(
-            ReportLine::new().with("error", "the journal file's header is corrupt, or the file has never been used"),
-        ),
+        None => emit(ReportLine::new().with(
+            "error",
+            "the journal file's header is corrupt or has another format, or the file has never been used",
+        )),
     }
     let lineage = FileHeader::parse(bytes).map(|header| header.lineage);
     let mut position = FILE_GROUPS_START as usize;

@@ -685,11 +685,6 @@ impl File {
         backend!(self, FileBackend, file => file.len().await)
     }
 
-    /// Returns the file's modification time, in seconds since the Unix epoch.
-    pub(crate) async fn modified_s(&self) -> io::Result<u32> {
-        backend!(self, FileBackend, file => file.modified_ms().await).map(ceil_seconds)
-    }
-
     /// Returns false if the file has been unlinked. Returns true if the check itself fails.
     pub fn is_linked(&self) -> bool {
         backend!(self, FileBackend, file => file.is_linked())

@@ -63,7 +63,7 @@ pub enum StoreErrorKind {
     Denied,
     /// The store is unreachable, overloaded or too slow.
     Unavailable,
-    /// The store does not have this cluster's owner marker, or has that of another cluster.
+    /// The store does not have this cluster's owner marker, has that of another cluster, or has another format.
     WrongStore,
 }
 

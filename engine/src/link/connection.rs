@@ -66,9 +66,9 @@ pub enum Channel {
 variants!(Channel {
     1 => Metadata,
     2 => Shards(route),
-    #[since(V2)] 3 => MetadataLog,
-    #[since(V2)] 4 => Admin,
-    #[since(V6)] 5 => Gateway,
+    3 => MetadataLog,
+    4 => Admin,
+    5 => Gateway,
 });
 
 /// A class of metadata quorum messages. Each has its own connection and queues, so that no message waits behind one of
@@ -214,9 +214,7 @@ async fn greet(io: &Io, stream: &Stream, local: Greeting, preamble: Preamble) ->
         .await?;
     let mut reader = FrameReader::unbuffered(io, stream);
     let header = reader.read_accepted_header(|_| Some(MAX_NON_MEMBER_FRAME_BYTES)).await?;
-    // A shard of a build without negotiation begins with a periodic message, which may be skipped.
-    reader.read_body(header.body_bytes).await?;
-    Ok(Greeting { sender: header.sender, offer: header.offer() })
+    Ok(Greeting { sender: header.sender, offer: header.offer().map_err(io::Error::other)? })
 }
 
 /// Shuts the socket down on drop, so that the connection closes even if the kernel still has a read pending on it.

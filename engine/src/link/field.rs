@@ -1,5 +1,5 @@
-//! The binary encoding of inter-node messages. Numbers are little-endian, and variable-length values have a 32-bit
-//! length prefix.
+//! The binary encoding of inter-node messages and metadata records. Numbers are little-endian, and variable-length
+//! values have a 32-bit length prefix.
 //!
 //! An encoding depends on a [`Version`]. A field or variant that a later version added has a `#[since(V2)]` attribute in
 //! the `fields!` or `variants!` macro. Older versions omit such a field and decode it as its default value. They cannot
@@ -9,6 +9,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::record::batches;
 use crate::record::crc::concatenated;
 use crate::version::Version;
 
-/// A value that can be encoded in an inter-node message.
+/// A value that can be encoded in an inter-node message or a metadata record.
 pub trait Field: Sized + 'static {
     /// Appends the encoding of `self` to `out`.
     fn put(&self, out: &mut Encoder);
@@ -74,12 +75,29 @@ pub struct Encoder {
     version: Version,
     /// True if the message has a variant that `version` does not have.
     is_too_new: bool,
+    /// The length up to which a byte string is copied into `open`.
+    max_copied_bytes: usize,
 }
 
 impl Encoder {
     /// Creates an encoder for the formats of `version`.
     pub fn new(version: Version) -> Encoder {
-        Encoder { chunks: Vec::new(), open: BytesMut::new(), batch_chunks: Vec::new(), version, is_too_new: false }
+        Encoder {
+            chunks: Vec::new(),
+            open: BytesMut::new(),
+            batch_chunks: Vec::new(),
+            version,
+            is_too_new: false,
+            max_copied_bytes: COPIED_SLICE_BYTES,
+        }
+    }
+
+    /// Appends the encoding of `value` in the latest version to `out`, with a copy of every byte string.
+    pub fn append(out: &mut BytesMut, value: &impl Field) {
+        let open = std::mem::take(out);
+        let mut encoder = Encoder { open, max_copied_bytes: usize::MAX, ..Encoder::new(Version::LATEST) };
+        value.put(&mut encoder);
+        *out = encoder.open;
     }
 
     /// Returns the encoded chunks in order, or `None` if the encoder's version cannot represent the message.
@@ -106,7 +124,7 @@ impl Encoder {
         self.put_length(chunks.len());
         for chunk in chunks {
             chunk.put(self);
-            if chunk.len() > COPIED_SLICE_BYTES {
+            if chunk.len() > self.max_copied_bytes {
                 self.batch_chunks.push(self.chunks.len() - 1);
             }
         }
@@ -174,7 +192,7 @@ macro_rules! field {
 pub(crate) use field;
 
 /// Implements [`Field`] for a struct. All fields must be listed, and are encoded in the listed order. A new field goes
-/// at the end, with a `since` attribute.
+/// at the end. It needs a `since` attribute if the struct is part of a released version.
 macro_rules! fields {
     ($type:ident { $($(#[since($since:ident)])? $field:ident),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
@@ -199,8 +217,8 @@ macro_rules! fields {
 pub(crate) use fields;
 
 /// Implements [`Field`] for an enum, encoded as a tag byte followed by the variant's fields. A tag must never be reused
-/// for another variant. A new variant has a `since` attribute before its tag, and a new named field has one as in
-/// [`fields!`].
+/// for another variant. In a released enum, a new variant has a `since` attribute before its tag, and a new named
+/// field has one as in [`fields!`].
 macro_rules! variants {
     ($type:ident { $(
         $(#[since($since:ident)])?
@@ -300,6 +318,7 @@ sent_as!(Duration: u64, |duration| duration.as_nanos() as u64, |nanos| Some(Dura
 // An `Instant` is meaningful only when it is echoed back to the node that sent it.
 sent_as!(Instant: u64, |instant| instant.0, |nanos| Some(Instant(nanos)));
 sent_as!(ErrorCode: i16, |error| error.code(), ErrorCode::from_code);
+sent_as!(RangeInclusive<i16>: (i16, i16), |range| (*range.start(), *range.end()), |(start, end)| Some(start..=end));
 fields!(ApiError { error, message });
 
 impl Field for () {
@@ -351,8 +370,9 @@ impl<T: Field> Field for Box<T> {
 }
 
 fn array<const N: usize>(input: &mut Decoder) -> Option<[u8; N]> {
-    let mut array = [0; N];
-    input.bytes.try_copy_to_slice(&mut array).ok().map(|()| array)
+    let array = *input.bytes.first_chunk()?;
+    input.bytes.advance(N);
+    Some(array)
 }
 
 impl Field for bool {
@@ -388,7 +408,7 @@ impl Field for Uuid {
 impl Field for Bytes {
     fn put(&self, out: &mut Encoder) {
         out.put_length(self.len());
-        if self.len() <= COPIED_SLICE_BYTES {
+        if self.len() <= out.max_copied_bytes {
             out.open.put_slice(self);
         } else {
             out.close();
@@ -456,6 +476,21 @@ impl<A: Field, B: Field, C: Field> Field for (A, B, C) {
     }
 }
 
+impl<T: Field> Field for [T; 2] {
+    fn put(&self, out: &mut Encoder) {
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn get(input: &mut Decoder) -> Option<[T; 2]> {
+        Some([T::get(input)?, T::get(input)?])
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<[T; 2]> {
+        combine(seed, version, |picker| [picker.pick(), picker.pick()])
+    }
+}
+
 fn collect<T: Field, C: FromIterator<T>>(input: &mut Decoder) -> Option<C> {
     (0..u32::get(input)?).map(|_| T::get(input)).collect()
 }
@@ -515,11 +550,6 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
 mod tests {
     use super::*;
 
-    impl Version {
-        /// A version that no build has, so that the tests do not depend on the versions that exist.
-        const FUTURE: Version = Version(200);
-    }
-
     #[derive(Debug, PartialEq)]
     struct Extended {
         old: u8,
@@ -527,7 +557,7 @@ mod tests {
     }
     fields!(Extended {
         old,
-        #[since(FUTURE)]
+        #[since(NEXT)]
         new
     });
 
@@ -536,7 +566,7 @@ mod tests {
         Old(Extended),
         New,
     }
-    variants!(Choice { 1 => Old(value), #[since(FUTURE)] 2 => New });
+    variants!(Choice { 1 => Old(value), #[since(NEXT)] 2 => New });
 
     fn encode(message: &Choice, version: Version) -> Option<Vec<u8>> {
         let mut encoder = Encoder::new(version);
@@ -552,15 +582,15 @@ mod tests {
     fn an_older_version_omits_a_new_field() {
         let message = Choice::Old(Extended { old: 7, new: 9 });
         assert_eq!(encode(&message, Version::V1), Some(vec![1, 7]));
-        assert_eq!(encode(&message, Version::FUTURE), Some(vec![1, 7, 9, 0]));
+        assert_eq!(encode(&message, Version::NEXT), Some(vec![1, 7, 9, 0]));
         assert_eq!(decode(&[1, 7], Version::V1), Some(Choice::Old(Extended { old: 7, new: 0 })));
-        assert_eq!(decode(&[1, 7, 9, 0], Version::FUTURE), Some(message));
+        assert_eq!(decode(&[1, 7, 9, 0], Version::NEXT), Some(message));
     }
 
     #[test]
     fn an_older_version_has_no_encoding_of_a_new_variant() {
-        assert_eq!([encode(&Choice::New, Version::V1), encode(&Choice::New, Version::FUTURE)], [None, Some(vec![2])]);
-        assert_eq!([decode(&[2], Version::V1), decode(&[2], Version::FUTURE)], [None, Some(Choice::New)]);
-        assert_eq!([Version::V1, Version::FUTURE].map(|version| Choice::samples(0, version).len()), [1, 2]);
+        assert_eq!([encode(&Choice::New, Version::V1), encode(&Choice::New, Version::NEXT)], [None, Some(vec![2])]);
+        assert_eq!([decode(&[2], Version::V1), decode(&[2], Version::NEXT)], [None, Some(Choice::New)]);
+        assert_eq!([Version::V1, Version::NEXT].map(|version| Choice::samples(0, version).len()), [1, 2]);
     }
 }

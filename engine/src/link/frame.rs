@@ -2,7 +2,8 @@
 //!
 //! | bytes | header field |
 //! |---|---|
-//! | 4 | "CLNK" |
+//! | 3 | "CLN" |
+//! | 1 | the format number, [`FORMAT`] |
 //! | 2 | the [`Version`] in which the body is encoded |
 //! | 4 | length of the body |
 //! | 4 | CRC-32C of the body; without a body, the sender's [`VersionOffer`] |
@@ -10,7 +11,7 @@
 //! | 4 | CRC-32C of the preceding header bytes |
 //!
 //! The header is the same in all versions. A frame without a body is a *keep-alive*. It always has version 1, so that any
-//! two builds can exchange their offers. Builds without version negotiation ignore the offer, and send zero.
+//! two builds can exchange their offers.
 //!
 //! Invariant: a receiver allocates memory for the body only after validating the header and its sender, so an unknown
 //! peer costs at most one header.
@@ -21,12 +22,17 @@ use thiserror::Error;
 use super::field::{Decoder, Encoder, Field, fields};
 use crate::protocol::Uuid;
 use crate::record::crc;
-use crate::version::{Version, VersionOffer};
+use crate::version::{FORMAT, Version, VersionOffer};
 
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 58;
 
-const MAGIC: u32 = u32::from_le_bytes(*b"CLNK");
+const MAGIC: [u8; 3] = *b"CLN";
+/// The first four bytes of a frame.
+const SIGNATURE: u32 = u32::from_le_bytes([MAGIC[0], MAGIC[1], MAGIC[2], FORMAT as u8]);
+/// The value of the field that [`Version::NEXT`] puts before every message.
+#[cfg(feature = "sim")]
+const NEXT_FIELD: u32 = u32::from_le_bytes(*b"NEXT");
 
 /// Identifies the process that sent a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,11 +55,14 @@ pub enum FrameError {
     /// The magic number is wrong, so the peer uses a different protocol.
     #[error("the peer is not a Corelog node; Kafka clients must connect to a client listener, not the inter-node port")]
     BadMagic,
+    /// The header is intact, but has another format number.
+    #[error("the peer runs a build of Corelog with other formats; install the same build on every node")]
+    OtherFormat,
     /// The body is encoded in a version that this build does not support.
     #[error(
         "the peer uses inter-node protocol version {0}, but this Corelog release supports versions {oldest} to {latest}",
         oldest = Version::OLDEST,
-        latest = Version::LATEST
+        latest = Version::MAX
     )]
     Version(u16),
     /// A checksum does not match: the frame was corrupted in transit or in memory.
@@ -75,6 +84,8 @@ pub enum FrameError {
 /// Encodes `message` as a frame, returned as a list of chunks. Returns `None` if `version` cannot represent the message.
 pub fn encode(sender: &Sender, version: Version, message: &impl Field) -> Option<Vec<Bytes>> {
     let mut body = Encoder::new(version);
+    #[cfg(feature = "sim")]
+    body.put_since(Version::NEXT, &NEXT_FIELD);
     message.put(&mut body);
     let crc = body.crc();
     let mut chunks = body.finish()?;
@@ -92,7 +103,7 @@ pub fn keep_alive(sender: &Sender, offer: VersionOffer) -> Bytes {
 
 fn header(sender: &Sender, version: Version, length: u32, crc_or_offer: u32) -> Bytes {
     let mut header = Encoder::new(Version::V1);
-    ((MAGIC, u16::from(version.0)), ((length, crc_or_offer), *sender)).put(&mut header);
+    ((SIGNATURE, u16::from(version.0)), ((length, crc_or_offer), *sender)).put(&mut header);
     let mut header = BytesMut::from(&header.finish().expect("every version has the header").concat()[..]);
     header.extend_from_slice(&crc::of(&header).to_le_bytes());
     assert_eq!(header.len(), HEADER_BYTES);
@@ -101,7 +112,7 @@ fn header(sender: &Sender, version: Version, length: u32, crc_or_offer: u32) -> 
 
 /// Checks that `start`, which may be incomplete or empty, can be the beginning of a frame.
 pub(super) fn check_magic(start: &[u8]) -> Result<(), FrameError> {
-    let matches = start.iter().zip(MAGIC.to_le_bytes()).all(|(found, expected)| *found == expected);
+    let matches = start.iter().zip(MAGIC).all(|(found, expected)| *found == expected);
     if matches { Ok(()) } else { Err(FrameError::BadMagic) }
 }
 
@@ -124,23 +135,26 @@ impl Header {
     pub fn parse(bytes: &[u8; HEADER_BYTES], max_bytes: usize) -> Result<Header, FrameError> {
         let (checked, mut crc) = bytes.split_at(HEADER_BYTES - size_of::<u32>());
         let fields = Field::get(&mut Decoder::new(Bytes::copy_from_slice(checked), Version::V1));
-        let ((magic, version), ((length, crc_or_offer), sender)): ((u32, u16), ((u32, u32), Sender)) =
+        let ((signature, version), ((length, crc_or_offer), sender)): ((u32, u16), ((u32, u32), Sender)) =
             fields.expect("fixed-size header fields always decode");
         let body_bytes = length as usize;
         let is_supported = |known: &Version| u16::from(known.0) == version;
         match Version::all().chain((length == 0).then_some(Version::V1)).find(is_supported) {
-            _ if magic != MAGIC => Err(FrameError::BadMagic),
+            _ if !bytes.starts_with(&MAGIC) => Err(FrameError::BadMagic),
             _ if crc::of(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
+            _ if signature != SIGNATURE => Err(FrameError::OtherFormat),
             None => Err(FrameError::Version(version)),
             _ if body_bytes > max_bytes => Err(FrameError::TooLarge { bytes: body_bytes, max_bytes }),
             Some(version) => Ok(Header { sender, body_bytes, version, crc_or_offer }),
         }
     }
 
-    /// Returns the sender's offer, given that this is the first frame of a connection. A sender that begins with a
-    /// message does not negotiate, and supports only version 1.
-    pub fn offer(&self) -> VersionOffer {
-        VersionOffer::from_bits(if self.body_bytes == 0 { self.crc_or_offer } else { 0 })
+    /// Returns the sender's offer, given that this is the first frame of a connection.
+    ///
+    /// # Errors
+    /// Fails if the frame is not a keep-alive.
+    pub fn offer(&self) -> Result<VersionOffer, FrameError> {
+        if self.body_bytes == 0 { Ok(VersionOffer::from_bits(self.crc_or_offer)) } else { Err(FrameError::Malformed) }
     }
 
     /// Decodes the message in `body`. Byte fields of the message share the body's memory.
@@ -153,6 +167,8 @@ impl Header {
             return Err(FrameError::Corrupt);
         }
         let mut body = Decoder::new(body, self.version);
+        #[cfg(feature = "sim")]
+        body.get_since::<u32>(Version::NEXT).filter(|it| [0, NEXT_FIELD].contains(it)).ok_or(FrameError::Malformed)?;
         M::get(&mut body).filter(|_| body.is_empty()).ok_or(FrameError::Malformed)
     }
 }
@@ -194,7 +210,7 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             let error = decode::<Message>(&flipped, 1 << 20).expect_err("a flipped bit must be detected");
             match bit / 8 {
-                0..4 => assert_eq!(error, FrameError::BadMagic),
+                0..3 => assert_eq!(error, FrameError::BadMagic),
                 _ => assert_eq!(error, FrameError::Corrupt),
             }
         }
@@ -207,11 +223,25 @@ mod tests {
     }
 
     #[test]
+    fn rejects_the_keep_alive_of_a_build_with_other_formats() {
+        let frame = include_bytes!("../../tests/fixtures/other-format/keep-alive");
+        assert_eq!(check_magic(frame), Ok(()), "the peer must not be mistaken for a Kafka client");
+        assert_eq!(Header::parse(frame, 0), Err(FrameError::OtherFormat));
+    }
+
+    #[test]
+    fn the_next_version_encodes_a_message_differently() {
+        let frame = super::encode(&SENDER, Version::NEXT, &7u8).expect("every version has numbers").concat();
+        assert_eq!(frame[HEADER_BYTES..], *b"NEXT\x07");
+        assert_eq!(decode(&frame, 1_000), Ok((SENDER, 7u8)));
+    }
+
+    #[test]
     fn header_matches_the_golden_file() {
         let offer = VersionOffer { min: Version(5), max: Version(7), finalized: Version(4) };
         let keep_alive = (keep_alive(&SENDER, offer).to_vec(), format!("keep-alive from {SENDER:?} with {offer:?}"));
         let message = (encode(&SENDER, &0x0102u16).concat(), format!("the number 0x0102 from {SENDER:?}"));
-        crate::link::samples::check_golden_bytes("v1/frame", Version::V1, &[keep_alive, message]);
+        crate::link::golden::check_bytes("frame", Version::V1, &[keep_alive, message]);
     }
 
     #[test]

@@ -8,6 +8,10 @@ pub mod connection;
 pub mod eviction;
 pub mod field;
 pub mod frame;
+#[cfg(feature = "sim")]
+pub mod golden;
+#[cfg(feature = "sim")]
+mod json_samples;
 pub mod peers;
 pub mod reader;
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Delivery is best-effort: messages may be lost and are not resent here. When a connection closes, the peer is probed
 //! by reconnecting. This detects a dead process long before its heartbeats time out.
 //!
-//! From version 2, a node opens one more connection per [`TrafficClass`] to each peer that it sends messages to. They
+//! A node opens one more connection per [`TrafficClass`] to each peer that it sends messages to. They
 //! last no longer than the first connection, which carries the messages of any class whose own connection is down.
 //!
 //! Invariant: regardless of the peer's behaviour, a connection buffers at most one inbound frame, and
@@ -169,9 +169,7 @@ impl<M: PeerMessage> Peers<M> {
 
     /// Sets the cluster's finalized version. New connections do not accept an older version.
     pub fn set_finalized_version(&self, finalized: Version) {
-        if self.offer.replace(VersionOffer::new(finalized, self.offer.get().max)).finalized != finalized {
-            self.classes_notify.notify();
-        }
+        self.offer.set(VersionOffer::new(finalized, self.offer.get().max));
     }
 
     /// Waits until a node of this cluster reports a finalized version that this node does not support.
@@ -293,7 +291,7 @@ impl<M: PeerMessage> Peers<M> {
             let mut started = self.io.now();
             for address in addresses {
                 let opened = self.open(id, &address, TrafficClass::Control).await;
-                self.warn_on_auth_failure(&address, &opened);
+                self.warn_on_refusal(&address, &opened);
                 started = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
@@ -311,11 +309,10 @@ impl<M: PeerMessage> Peers<M> {
         }
     }
 
-    /// Maintains a connection of its own for `class`, once one is needed and allowed. Never returns.
+    /// Maintains a connection of its own for `class`, once one is needed. Never returns.
     async fn keep_class_connected(&self, id: i32, peer: &Peer, address: &str, class: TrafficClass) {
-        let is_due = || peer.has_been_sent_to.get() && self.offer.get().finalized >= Version::V2;
         loop {
-            self.classes_notify.wait_until(|| is_due().then_some(())).await;
+            self.classes_notify.wait_until(|| peer.has_been_sent_to.get().then_some(())).await;
             let started = self.io.now();
             match self.open(id, address, class).await {
                 Ok(opened) => self.run_outbound(id, peer, address, class, opened).await,
@@ -399,9 +396,8 @@ impl<M: PeerMessage> Peers<M> {
 
     async fn serve(self: Rc<Self>, number: u64, accepted: Rc<InboundConnection>, address: SocketAddr) {
         let served = self.serve_opened(&accepted, address).await;
-        self.warn_on_auth_failure(&address, &served);
-        let cause = served.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<FrameError>());
-        if cause == Some(&FrameError::BadMagic)
+        self.warn_on_refusal(&address, &served);
+        if frame_error(&served) == Some(FrameError::BadMagic)
             && accepted.from.get().is_none()
             && self.is_due(&self.next_client_warning)
         {
@@ -466,14 +462,16 @@ impl<M: PeerMessage> Peers<M> {
     async fn greet(&self, stream: &Stream) -> io::Result<(Sender, Channel, Version)> {
         let mut reader = FrameReader::unbuffered(&self.io, stream);
         let max_bytes = |from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES);
-        let first = reader.read_accepted_header(max_bytes).await?;
+        let first = reader.read_accepted_header(max_bytes).await;
+        if frame_error(&first) == Some(FrameError::OtherFormat) {
+            // The peer learns the reason from the header of the response.
+            stream.write(vec![self.greeting().keep_alive()]).await?;
+        }
+        let first = first?;
         let from = first.sender;
-        let version = self.negotiate(&Greeting { sender: from, offer: first.offer() }, self.is_cluster_member(from));
-        // A build without negotiation begins with the preamble.
-        let Preamble { to, channel } = match first.body_bytes {
-            0 => reader.read(|next| max_bytes(next).filter(|_| next == from)).await?.1,
-            _ => reader.read_message(&first).await?,
-        };
+        let offer = first.offer().map_err(io::Error::other)?;
+        let version = self.negotiate(&Greeting { sender: from, offer }, self.is_cluster_member(from));
+        let Preamble { to, channel } = reader.read(|next| max_bytes(next).filter(|_| next == from)).await?.1;
         match channel {
             _ if to != self.identity().node_id => {
                 return Err(io::Error::other(format!(
@@ -503,7 +501,13 @@ impl<M: PeerMessage> Peers<M> {
         }
     }
 
-    fn warn_on_auth_failure<T>(&self, peer: &dyn std::fmt::Display, result: &io::Result<T>) {
+    /// Warns if a connection has failed because of the peer's build or credentials.
+    fn warn_on_refusal<T>(&self, peer: &dyn std::fmt::Display, result: &io::Result<T>) {
+        if let Some(error @ FrameError::OtherFormat) = frame_error(result)
+            && self.may_warn()
+        {
+            tracing::warn!("closed the inter-node connection with {peer}: {error}");
+        }
         if let Some(error) =
             result.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
         {
@@ -547,4 +551,9 @@ impl<M: PeerMessage> Peers<M> {
             either_has_no_cluster.then_some(MAX_NON_MEMBER_FRAME_BYTES)
         }
     }
+}
+
+/// Returns the error of `result`, if its cause is an invalid frame.
+fn frame_error<T>(result: &io::Result<T>) -> Option<FrameError> {
+    result.as_ref().err()?.get_ref()?.downcast_ref().copied()
 }

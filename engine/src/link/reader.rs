@@ -110,7 +110,7 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    pub(super) async fn read_body(&mut self, bytes: usize) -> io::Result<Bytes> {
+    async fn read_body(&mut self, bytes: usize) -> io::Result<Bytes> {
         if let Some(body) = self.buffer.get(..bytes).map(Bytes::copy_from_slice) {
             self.buffer.advance(bytes);
             return Ok(body);

@@ -1,12 +1,14 @@
 //! Generates sample values of every message type, and compares their encodings with the files in `engine/golden`.
 //!
 //! Each [`Field`] supplies its own samples, so a new field or variant appears in the golden files automatically. If it
-//! has no `since` attribute, it changes the bytes of an existing version, and the test fails.
+//! has no `since` attribute, it changes the bytes of an existing version. That is an error once the version is
+//! released.
 
 use std::any::Any;
-use std::fmt::{Debug, Write};
+use std::fmt::Debug;
 
 use super::field::{Decoder, Encoder, Field};
+use super::golden;
 use crate::version::Version;
 
 /// Chooses the field values for one sample of a struct or variant.
@@ -63,7 +65,7 @@ pub(crate) fn combine<T>(seed: u8, version: Version, build: impl Fn(&mut Picker)
 
 /// Checks that the samples of `M` round-trip at every version, and that they match the golden file `name`.
 pub(crate) fn check_golden<M: Field + Debug>(name: &str) {
-    for version in Version::all() {
+    for version in golden::versions() {
         let mut lines = Vec::new();
         for sample in M::samples(0, version) {
             let mut encoder = Encoder::new(version);
@@ -74,37 +76,6 @@ pub(crate) fn check_golden<M: Field + Debug>(name: &str) {
             assert!(decoded.as_ref() == Some(&text) && decoder.is_empty(), "{text} was decoded as {decoded:?}");
             lines.push((bytes, text));
         }
-        check_golden_bytes(&format!("v{version}/{name}"), version, &lines);
+        golden::check_bytes(name, version, &lines);
     }
-}
-
-/// Compares `samples`, which are encodings with their descriptions, with the golden file `name` of `version`.
-///
-/// With `UPDATE_GOLDEN=1` the file is rewritten, except that the bytes of a version before the latest cannot change.
-#[expect(clippy::disallowed_methods, reason = "a test helper that reads and writes the source tree")]
-pub(crate) fn check_golden_bytes(name: &str, version: Version, samples: &[(Vec<u8>, String)]) {
-    let mut actual = String::new();
-    for (bytes, text) in samples {
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        writeln!(actual, "# {text}\n{hex}").expect("writing to a String cannot fail");
-    }
-    let path = std::path::PathBuf::from(format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")));
-    let expected = std::fs::read_to_string(&path).unwrap_or_default();
-    let may_update = std::env::var_os("UPDATE_GOLDEN").is_some();
-    let bytes_of = |text: &str| text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
-    let first_difference = actual.lines().zip(expected.lines()).find(|(actual, expected)| actual != expected);
-    assert!(
-        bytes_of(&actual) == bytes_of(&expected) || may_update && (version == Version::LATEST || expected.is_empty()),
-        "the encoding of version {version} differs from golden/{name}.txt; put a new field or variant behind a new \
-         version. First difference (actual, expected): {first_difference:?}"
-    );
-    if may_update {
-        std::fs::create_dir_all(path.parent().expect("the path has a folder")).expect("the source tree is writable");
-        return std::fs::write(&path, actual).expect("the source tree is writable");
-    }
-    assert!(
-        actual == expected,
-        "golden/{name}.txt describes the same bytes differently. If only names changed, run this test with \
-         UPDATE_GOLDEN=1. First difference (actual, expected): {first_difference:?}"
-    );
 }

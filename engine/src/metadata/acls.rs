@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::Map;
 use super::quotas::address;
+use crate::link::field::{fields, sent_as};
 
 /// The literal pattern name that matches every resource of a type.
 pub(crate) const WILDCARD: &str = "*";
@@ -128,6 +129,9 @@ pub struct ResourcePattern {
     /// The resource name, prefix or wildcard.
     pub name: String,
 }
+fields!(ResourcePattern { kind, pattern, name });
+sent_as!(ResourceType: i8, |it| it.code(), ResourceType::from_code);
+sent_as!(PatternType: i8, |it| it.code(), PatternType::from_code);
 
 /// Allows or denies an operation for a principal and host (Kafka's `AccessControlEntry`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -141,6 +145,9 @@ pub struct AclRule {
     /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
+fields!(AclRule { principal, host, operation, permission });
+sent_as!(Operation: i8, |it| it.code(), Operation::from_code);
+sent_as!(Permission: i8, |it| it.code(), Permission::from_code);
 
 /// One ACL: a rule bound to a resource pattern.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -150,6 +157,7 @@ pub struct AclBinding {
     /// The principal, host, operation and permission.
     pub rule: AclRule,
 }
+fields!(AclBinding { resource, rule });
 
 /// How an ACL filter selects resource patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

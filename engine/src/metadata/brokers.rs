@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use crate::link::field::{fields, variants};
 use crate::protocol::Uuid;
 
 /// The name of the listener for traffic between nodes.
@@ -34,6 +35,7 @@ pub struct NodeInfo {
     /// The minimum ISR sizes in the node's static configuration, by setting name.
     pub static_min_isr: BTreeMap<String, i16>,
 }
+fields!(NodeInfo { features, controller_endpoint, disk_generation, static_min_isr });
 
 impl NodeInfo {
     /// Returns true if the node supports `feature` at `level`. An unknown feature is supported only at level 0
@@ -51,6 +53,7 @@ pub struct Voter {
     /// The address at which other nodes reach the voter, as `HOST:PORT`.
     pub address: String,
 }
+fields!(Voter { directory_id, address });
 
 /// The advertised address of one listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +65,7 @@ pub struct Endpoint {
     /// The advertised port.
     pub port: u16,
 }
+fields!(Endpoint { listener, host, port });
 
 impl Endpoint {
     /// Formats the endpoint as `HOST:PORT`.
@@ -96,6 +100,7 @@ pub struct Broker {
     /// The fencing status, which changes while the broker runs.
     pub status: BrokerStatus,
 }
+fields!(Broker { id, incarnation, endpoints, rack, shards, epoch, directories, status });
 
 impl Broker {
     /// Returns the address at which other nodes reach the broker, or `None` in single-node mode.
@@ -116,6 +121,7 @@ pub struct BrokerStatus {
     /// only on missed heartbeats, until the broker restarts.
     pub survived_connection_refused: bool,
 }
+fields!(BrokerStatus { fence, survived_connection_refused });
 
 /// Why a broker is fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,17 +137,4 @@ pub enum FenceReason {
     /// The broker is in controlled shutdown.
     Stopping = 5,
 }
-
-impl FenceReason {
-    /// Parses the code stored in a metadata record.
-    pub(super) fn from_code(code: u8) -> Option<FenceReason> {
-        let all = [
-            FenceReason::Starting,
-            FenceReason::Unresponsive,
-            FenceReason::ConnectionRefused,
-            FenceReason::Restarted,
-            FenceReason::Stopping,
-        ];
-        all.into_iter().find(|fence| *fence as u8 == code)
-    }
-}
+variants!(FenceReason { 1 => Starting, 2 => Unresponsive, 3 => ConnectionRefused, 4 => Restarted, 5 => Stopping });

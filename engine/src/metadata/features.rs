@@ -6,11 +6,10 @@
 
 use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
-use super::min_isr::MIN_ISR_VERSION;
 use crate::version::Version;
 
-/// The feature whose level is the cluster's finalized [`Version`]. Level 1 is never stored, because builds that do not
-/// know the feature would refuse the record. The feature is not in [`FEATURES`], which lists only Kafka's features.
+/// The feature whose level is the cluster's finalized [`Version`]. It is not in [`FEATURES`], which lists only Kafka's
+/// features.
 pub const CORELOG_VERSION: &str = "corelog.version";
 
 /// The feature that enables eligible leader replicas (KIP-966) at level 1. `min.insync.replicas` can then be set per
@@ -68,26 +67,26 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
 /// [`CORELOG_VERSION`] up to `max_version`, and `controller_endpoint`.
 pub(crate) fn local_node_info(max_version: Version, controller_endpoint: Option<Endpoint>) -> NodeInfo {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
-    let own = [(MIN_ISR_VERSION, 0..=1), (CORELOG_VERSION, Version::OLDEST.level()..=max_version.level())];
-    let features = features.chain(own.map(|(name, levels)| (name.to_owned(), levels))).collect();
+    let own = (CORELOG_VERSION.to_owned(), Version::OLDEST.level()..=max_version.level());
+    let features = features.chain([own]).collect();
     NodeInfo { features, controller_endpoint, ..NodeInfo::default() }
 }
 
 /// Returns the name and level of a finalized feature that this build does not support, if any.
 pub(crate) fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
-    let own = local_node_info(Version::LATEST, None);
+    let own = local_node_info(Version::MAX, None);
     image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !own.supports(name, *level))
 }
 
 /// Returns the cluster's finalized version, which limits the formats that any node may write.
 pub fn version(image: &MetadataImage) -> Version {
-    image.features.get(CORELOG_VERSION).map_or(Version::V1, |level| Version::from_level(*level))
+    image.features.get(CORELOG_VERSION).map_or(Version::OLDEST, |level| Version::from_level(*level))
 }
 
 /// Returns the newest version that node `id` last reported, or `None` if the node has reported nothing yet.
 pub fn max_version_of(image: &MetadataImage, id: i32) -> Option<Version> {
-    let levels = image.node_infos.get(&id)?.features.get(CORELOG_VERSION);
-    Some(levels.map_or(Version::V1, |levels| Version::from_level(*levels.end())))
+    let levels = image.node_infos.get(&id)?.features.get(CORELOG_VERSION)?;
+    Some(Version::from_level(*levels.end()))
 }
 
 /// Returns the finalized level of a feature, or 0 if the feature is unknown.

@@ -17,6 +17,7 @@ use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::{dynamic_configs, topic_configs};
+use super::delta::MetadataDelta;
 use super::operations::{NodeMode, Operations};
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
@@ -666,6 +667,69 @@ impl MetadataImage {
     }
 }
 
+impl MetadataDelta {
+    /// Marks as changed everything that may differ between two versions of the metadata. Used when a node loads a
+    /// snapshot and so never sees the individual records in between.
+    pub(crate) fn add_image_diff(&mut self, before: &MetadataImage, after: &MetadataImage) {
+        for (one, other) in [(before, after), (after, before)] {
+            self.topics
+                .extend(one.topics.iter().filter(|(id, topic)| other.topics.get(id) != Some(topic)).map(|(id, _)| *id));
+            let configs =
+                one.resource_configs.iter().filter(|(key, values)| other.resource_configs.get(key) != Some(values));
+            let of_groups = configs.filter(|((kind, _), _)| *kind == ResourceKind::Group);
+            self.groups.extend(of_groups.map(|((_, group), _)| group.clone()));
+        }
+        let pointers =
+            after.remote.pointers.iter().filter(|(key, pointer)| before.remote.pointers.get(key) != Some(pointer));
+        self.pointers.extend(pointers.map(|(key, _)| *key));
+        (self.has_broker_configs, self.has_brokers) = (true, true);
+    }
+
+    /// Marks the part of the metadata that `record` modifies as changed.
+    pub(crate) fn add_record(&mut self, record: &MetadataRecord) {
+        match record {
+            MetadataRecord::Topic { id, .. } | MetadataRecord::RemoveTopic { id } => {
+                self.topics.insert(*id);
+            }
+            MetadataRecord::Partition { topic_id, .. }
+            | MetadataRecord::Move { topic_id, .. }
+            | MetadataRecord::TopicConfig { topic_id, .. } => {
+                self.topics.insert(*topic_id);
+            }
+            MetadataRecord::RemotePointer { topic_id, partition, .. } => {
+                self.pointers.insert((*topic_id, *partition));
+            }
+            MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
+            MetadataRecord::RegisterBroker(_)
+            | MetadataRecord::BrokerStatus { .. }
+            | MetadataRecord::UnregisterBroker { .. }
+            | MetadataRecord::Operation { .. }
+            | MetadataRecord::NodeMode { .. } => self.has_brokers = true,
+            MetadataRecord::OperationProgress { progress, .. } => self.has_brokers |= progress.state.is_finished(),
+            MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
+                self.groups.insert(resource.clone());
+            }
+            // Shards derive no state from these records; they read the image on demand.
+            MetadataRecord::Cluster { .. }
+            | MetadataRecord::ChosenClusterId { .. }
+            | MetadataRecord::Voter { .. }
+            | MetadataRecord::NodeInfo { .. }
+            | MetadataRecord::ProducerIds { .. }
+            | MetadataRecord::Acl { .. }
+            | MetadataRecord::ClientQuota { .. }
+            | MetadataRecord::ScramCredential { .. }
+            | MetadataRecord::ScramSecret(_)
+            | MetadataRecord::DelegationToken { .. }
+            | MetadataRecord::Feature { .. }
+            | MetadataRecord::RemoteOwner { .. }
+            | MetadataRecord::RemotePurge { .. }
+            | MetadataRecord::RemovedController { .. }
+            | MetadataRecord::PinPartitions { .. }
+            | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
+        }
+    }
+}
+
 impl Topic {
     fn to_records(&self) -> Vec<MetadataRecord> {
         let Topic { name, id, partitions, configs } = self;
@@ -744,6 +808,40 @@ fn set(values: &mut BTreeMap<String, String>, name: &str, value: Option<&str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::link::field::Field;
+    use crate::version::Version;
+
+    /// A new kind of record takes part without a change. The first field of every sample has the value 3.
+    #[test]
+    fn every_record_survives_a_snapshot_and_the_deletion_of_its_topic() {
+        let id = Uuid([3; 16]);
+        let partition = |partition| MetadataRecord::Partition {
+            topic_id: id,
+            partition,
+            state: PartitionState::new(vec![3], vec![3]),
+        };
+        let mut records = vec![
+            MetadataRecord::RegisterBroker(Broker { id: 3, ..Broker::default() }),
+            MetadataRecord::Topic { id, name: "t".to_owned() },
+            MetadataRecord::TopicConfig { topic_id: id, name: "retention.ms".to_owned(), value: Some("5".to_owned()) },
+        ];
+        records.extend((0..10).map(partition));
+        let mut samples = MetadataRecord::samples(0, Version::LATEST);
+        samples.retain(|it| !matches!(it, MetadataRecord::Topic { .. } | MetadataRecord::RemoveTopic { .. }));
+        let check_snapshot = |image: &MetadataImage, last: &MetadataRecord| {
+            let mut rebuilt = MetadataImage::default();
+            assert_eq!(image.to_records().iter().try_for_each(|it| rebuilt.apply(it)), Ok(()), "after {last:?}");
+            assert_eq!(&rebuilt, image, "after {last:?}");
+        };
+        let mut image = MetadataImage::default();
+        for record in records.iter().chain(&samples) {
+            assert_eq!(image.apply(record), Ok(()), "{record:?}");
+            check_snapshot(&image, record);
+            let mut without_topic = image.clone();
+            assert_eq!(without_topic.apply(&MetadataRecord::RemoveTopic { id }), Ok(()));
+            check_snapshot(&without_topic, record);
+        }
+    }
 
     #[test]
     fn only_dynamic_broker_configs_are_taken_from_the_metadata() {

@@ -14,15 +14,6 @@ use std::collections::BTreeMap;
 use super::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS, Settings};
 use super::image::{MetadataImage, Topic};
 
-/// The name of the cluster feature that versions the rules for resolving `min.insync.replicas`. It is hidden from
-/// clients.
-///
-/// - Without the feature, only topic and cluster-wide configs apply. A cluster-wide value of 1 may have been stored
-///   automatically, as older builds did for every new cluster.
-/// - At feature level 1, per-broker and static configs apply too. A cluster-wide value of 1 is known to come from an
-///   operator.
-pub(crate) const MIN_ISR_VERSION: &str = "corelog.min.isr.version";
-
 /// Internal topics, each with the static broker config that sets its minimum ISR size. That config takes precedence
 /// over broker-level `min.insync.replicas`.
 const INTERNAL_TOPIC_SETTINGS: [(&str, &str); 2] = [
@@ -37,7 +28,7 @@ pub(crate) fn default_min_isr(replication_factor: usize) -> usize {
 }
 
 /// Names of the broker settings that set a minimum ISR size.
-pub(crate) fn setting_names() -> impl Iterator<Item = &'static str> {
+fn setting_names() -> impl Iterator<Item = &'static str> {
     INTERNAL_TOPIC_SETTINGS.into_iter().map(|(_, name)| name).chain([MIN_INSYNC_REPLICAS])
 }
 
@@ -67,7 +58,7 @@ impl MetadataImage {
     }
 
     /// Returns the value that the whole cluster uses for the minimum ISR config `name`, and its source. `name` is one
-    /// of [`setting_names`]. Returns `None` if no configured value applies.
+    /// of `setting_names`. Returns `None` if no configured value applies.
     ///
     /// Each node's value is resolved as in Kafka: per-broker, then cluster-wide, then static. The highest value across
     /// nodes wins. Stopped nodes are included, so a node failure never lowers the minimum.
@@ -76,9 +67,6 @@ impl MetadataImage {
     /// single joining broker could weaken the durability of every topic.
     pub(crate) fn broker_min_isr(&self, name: &str) -> Option<(usize, ConfigSource)> {
         let cluster = number(&self.cluster_configs, name).map(|value| (value, ConfigSource::DynamicDefaultBroker));
-        if self.has_legacy_min_isr() {
-            return cluster.or((name == MIN_INSYNC_REPLICAS).then_some((1, ConfigSource::Default)));
-        }
         let of_node = |id: &i32| {
             let dynamic = self.broker_configs.get(id).and_then(|configs| number(configs, name));
             dynamic.map(|value| (value, ConfigSource::DynamicBroker)).or(cluster).or_else(|| {
@@ -98,14 +86,5 @@ impl MetadataImage {
     /// Returns true if a topic may inherit another minimum ISR size in this image than in `other`.
     pub(crate) fn inherits_other_min_isr_than(&self, other: &MetadataImage) -> bool {
         setting_names().any(|name| self.broker_min_isr(name) != other.broker_min_isr(name))
-    }
-
-    /// Returns true if the cluster still uses the old rules for `min.insync.replicas`, which ignore per-broker and
-    /// static values.
-    ///
-    /// That is the case if it was created by a build without the [`MIN_ISR_VERSION`] feature and has not been upgraded
-    /// yet. Newer builds then follow the old rules too, because all nodes must agree on the minimum.
-    pub(crate) fn has_legacy_min_isr(&self) -> bool {
-        !self.cluster_id.is_empty() && !self.features.contains_key(MIN_ISR_VERSION)
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Map;
+use crate::link::field::{fields, variants};
 use crate::protocol::Uuid;
 
 /// The number of finished operations that the metadata keeps.
@@ -41,6 +42,12 @@ pub enum Goal {
         replicas: u16,
     },
 }
+variants!(Goal {
+    1 => Drain { node },
+    2 => Decommission { node },
+    3 => Rebalance,
+    4 => SetReplicas { topics, replicas },
+});
 
 impl Goal {
     /// Returns false for a drain, which moves only leaderships.
@@ -83,30 +90,26 @@ impl fmt::Display for Goal {
     }
 }
 
-/// The stage of an operation. The discriminants are stored in the metadata log.
+/// The stage of an operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
     /// The operation is working or waiting.
     #[default]
-    Running = 0,
+    Running,
     /// The operation has reached its goal.
-    Done = 1,
+    Done,
     /// The operation was cancelled. Its finished moves remain, and the others were reverted.
-    Cancelled = 2,
+    Cancelled,
     /// The goal can no longer be reached, for example because the node was unregistered.
-    Failed = 3,
+    Failed,
 }
+variants!(OperationState { 0 => Running, 1 => Done, 2 => Cancelled, 3 => Failed });
 
 impl OperationState {
     /// Returns true if the operation has ended.
     pub fn is_finished(self) -> bool {
         self != OperationState::Running
-    }
-
-    pub(super) fn from_code(code: u8) -> Option<OperationState> {
-        use OperationState::{Cancelled, Done, Failed, Running};
-        [Running, Done, Cancelled, Failed].into_iter().find(|state| *state as u8 == code)
     }
 }
 
@@ -122,6 +125,7 @@ pub struct Definition {
     /// For the decommission of a voter, the number of voters at the start. Otherwise 0.
     pub voters: u32,
 }
+fields!(Definition { goal, cause, started_ms, voters });
 
 /// An amount of work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -131,6 +135,7 @@ pub struct Work {
     /// The bytes to copy.
     pub bytes: u64,
 }
+fields!(Work { moves, bytes });
 
 /// The part of an operation that changes while it runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -150,6 +155,7 @@ pub struct Progress {
     /// A sentence on how the operation ended.
     pub outcome: Option<String>,
 }
+fields!(Progress { state, throttle, done, queued, has_changed_voters, ended_ms, outcome });
 
 /// A running or finished operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,15 +176,17 @@ pub struct ActiveMove {
     /// The bytes to copy, as estimated at the start.
     pub bytes: u64,
 }
+fields!(ActiveMove { from, bytes });
 
-/// The lasting effect of a finished operation on a node. The discriminants are stored in the metadata log.
+/// The lasting effect of a finished operation on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeMode {
     /// The node gets no new replicas, and leads a partition only if no other replica can.
-    Drained = 1,
+    Drained,
     /// The node id may not register.
-    Decommissioned = 2,
+    Decommissioned,
 }
+variants!(NodeMode { 1 => Drained, 2 => Decommissioned });
 
 /// The cluster's operations, and the marks that they and operators have left on nodes and partitions.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -5,6 +5,7 @@
 //! S4.
 
 use super::min_isr::default_min_isr;
+use crate::link::field::fields;
 use crate::protocol::Uuid;
 
 /// The leader id of a partition that has no leader.
@@ -42,9 +43,22 @@ pub struct PartitionState {
     /// The previous leader while the partition has none, otherwise [`NO_LEADER`]. Informational only.
     pub last_known_leader: i32,
     /// True if the replicas in `adding` do not raise the minimum ISR size, even where `min.insync.replicas` exceeds the
-    /// old replication factor. Operations set this. It is stored because older builds would compute a higher minimum.
+    /// old replication factor. Operations set this.
     pub keeps_min_isr: bool,
 }
+fields!(PartitionState {
+    leader,
+    leader_epoch,
+    partition_epoch,
+    replicas,
+    isr,
+    elr,
+    adding,
+    removing,
+    unclean_epoch,
+    last_known_leader,
+    keeps_min_isr
+});
 
 impl PartitionState {
     /// Creates the state of a new partition, led by the first member of `isr`.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{Map, replace};
+use crate::link::field::variants;
 use crate::protocol::{ApiError, ErrorCode};
 
 /// The quota key for bytes produced per second.
@@ -32,6 +33,7 @@ pub enum EntityType {
     /// A client's IP address.
     Ip = 2,
 }
+variants!(EntityType { 0 => User, 1 => ClientId, 2 => Ip });
 
 impl EntityType {
     /// All entity types.

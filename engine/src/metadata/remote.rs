@@ -3,7 +3,6 @@
 //! A pointer names the manifest that lists a partition's objects. Changing the pointer is the only commit (rule TS4 in
 //! `engine/docs/tiered-storage.md`). Invariant: the store has every record in `start..end`.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::Map;
@@ -103,50 +102,6 @@ impl RemotePointer {
     pub(crate) fn succeeding(self, current: &RemotePointer) -> RemotePointer {
         let RemotePointer { restored_end, is_retention_paused, .. } = *current;
         RemotePointer { start: self.start.max(current.start), restored_end, is_retention_paused, ..self }
-    }
-
-    pub(super) fn encode(&self, out: &mut BytesMut) {
-        out.put_u64(self.sequence);
-        out.put_u32(self.generation);
-        out.put_u8(self.is_frozen.into());
-        out.put_u64(self.nonce);
-        out.put_u32(self.manifest_bytes);
-        out.put_u32(self.manifest_crc);
-        out.put_i64(self.start);
-        out.put_i64(self.end);
-        out.put_i32(self.end_epoch);
-        out.put_u64(self.bytes);
-        out.put_i64(self.max_timestamp);
-        out.put_i64(self.oldest.end);
-        out.put_u64(self.oldest.bytes);
-        out.put_i64(self.oldest.max_timestamp);
-        out.put_u32(self.oldest.received_s);
-        out.put_i64(self.restored_end);
-        out.put_u8(self.is_retention_paused.into());
-    }
-
-    pub(super) fn decode(body: &mut Bytes) -> Option<RemotePointer> {
-        Some(RemotePointer {
-            sequence: body.try_get_u64().ok()?,
-            generation: body.try_get_u32().ok()?,
-            is_frozen: body.try_get_u8().ok()? != 0,
-            nonce: body.try_get_u64().ok()?,
-            manifest_bytes: body.try_get_u32().ok()?,
-            manifest_crc: body.try_get_u32().ok()?,
-            start: body.try_get_i64().ok()?,
-            end: body.try_get_i64().ok()?,
-            end_epoch: body.try_get_i32().ok()?,
-            bytes: body.try_get_u64().ok()?,
-            max_timestamp: body.try_get_i64().ok()?,
-            oldest: ObjectSummary {
-                end: body.try_get_i64().ok()?,
-                bytes: body.try_get_u64().ok()?,
-                max_timestamp: body.try_get_i64().ok()?,
-                received_s: body.try_get_u32().ok()?,
-            },
-            restored_end: body.try_get_i64().ok()?,
-            is_retention_paused: body.try_get_u8().ok()? != 0,
-        })
     }
 }
 

@@ -10,6 +10,7 @@ use hmac::{Hmac, Mac};
 use sha2::{Digest, Sha256, Sha512};
 
 use super::Map;
+use crate::link::field::{fields, sent_as, variants};
 
 /// A SCRAM mechanism. The discriminants are the codes of Kafka's `ScramMechanism`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,6 +21,7 @@ pub enum ScramMechanism {
     /// SCRAM-SHA-512.
     Sha512 = 2,
 }
+variants!(ScramMechanism { 1 => Sha256, 2 => Sha512 });
 
 impl ScramMechanism {
     /// Returns the mechanism with this wire code, if any.
@@ -70,6 +72,7 @@ pub struct ScramCredential {
     /// The iteration count used to hash the password.
     pub iterations: i32,
 }
+fields!(ScramCredential { salt, stored_key, server_key, iterations });
 
 impl fmt::Debug for ScramCredential {
     /// Omits the keys, which are secret.
@@ -97,6 +100,7 @@ pub(crate) type Credentials = Map<String, BTreeMap<ScramMechanism, ScramCredenti
 /// Secret bytes that are omitted from `Debug` output.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub Vec<u8>);
+sent_as!(Secret: Vec<u8>, |secret| secret.0.clone(), |bytes| Some(Secret(bytes)));
 
 impl fmt::Debug for Secret {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,6 +5,7 @@
 
 use super::Map;
 use super::scram::{ScramCredential, ScramMechanism};
+use crate::link::field::fields;
 
 /// Estimated memory use of a token in bytes, excluding its principals.
 const TOKEN_BYTES: usize = 1_000;
@@ -30,6 +31,7 @@ pub struct DelegationToken {
     /// clients cannot trigger password hashing.
     pub credentials: [ScramCredential; 2],
 }
+fields!(DelegationToken { owner, requester, renewers, issue_ms, expiry_ms, max_ms, digest, credentials });
 
 impl DelegationToken {
     /// Returns the token's credential for `mechanism`.

@@ -145,7 +145,6 @@ fn suspect_logs(recovered: &Recovered, journals_lost: bool, generation: Option<u
 fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
     let reason = match image.broker_min_isr(name) {
         Some((effective, _)) if usize::try_from(value) == Ok(effective) => None,
-        _ if image.has_legacy_min_isr() => Some("not every node has started with this version of Corelog yet"),
         None => Some(
             "this node's value would lower the cluster's minimum ISR size, and other brokers do not set \
              that value; use one value on all nodes",

@@ -1,6 +1,6 @@
 //! Layout, locking and startup checks of the data directories.
 //!
-//! - `@lock`: locks the directory for one process, and records its node id and format version.
+//! - `@lock`: locks the directory for one process, and records its node id and format number.
 //! - `meta.properties`: identifies the cluster and the node's other data directories.
 //! - `@journal/<core>`: a shard's journal, unless the node has a separate journal directory.
 //! - `@trash-<random number>`: a deleted file whose space is being freed.

@@ -17,7 +17,7 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Io, OpenMode};
 use crate::quorum::METADATA_DIRECTORY;
 
-/// Magic number at the start of the disk generation file, format version 1. The file holds a counter that reveals
+/// Magic number at the start of the disk generation file. The file holds a counter that reveals
 /// whether the disk was restored from an older copy.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLA1");
 

@@ -363,6 +363,8 @@ fn log_features(io: &Io, before: &MetadataImage, after: &MetadataImage) {
     for (name, level) in after.features.iter().filter(|(name, level)| before.features.get(*name) != Some(level)) {
         let old =
             if name == CORELOG_VERSION { features::version(before).level() } else { features::level(before, name) };
-        event!(io, INFO, [], "the feature {name} changed from level {old} to level {level}");
+        if old != *level {
+            event!(io, INFO, [], "the feature {name} changed from level {old} to level {level}");
+        }
     }
 }

@@ -224,3 +224,16 @@ fn summarize(topic: &str, lags: &[GroupPartitionLag], history: &mut TopicHistory
     let change = if sum.unknown_partitions == 0 { history.change_until(totals) } else { None };
     TopicLag { records: totals.records as u64, expired_records: history.expired_records, change, ..sum }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        crate::link::golden::JsonSamples::default()
+            .with::<LagRequest>("the request")
+            .with::<LagResponse>("the response")
+            .check("api-lag");
+    }
+}

@@ -1,8 +1,8 @@
-//! A data directory's identity: its node id and format version, stored in one block of its lock file.
+//! A directory's identity: its node id and format number, stored in one block of its lock file.
 //!
 //! An unreadable block is simply rewritten. It only guards against misconfiguration, and no record depends on it.
 //!
-//! Invariant: a broker modifies nothing in a directory that belongs to another node or has an unknown format version.
+//! Invariant: a broker modifies nothing in a directory that belongs to another node or has another format.
 
 use std::io;
 use std::path::Path;
@@ -10,73 +10,92 @@ use std::path::Path;
 use bytes::{Buf, BufMut, BytesMut};
 
 use super::StartError;
+use super::data_dir::journals_dir;
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{File, Io, OpenMode};
+use crate::log::recovery::{self, checkpoint};
+use crate::quorum::METADATA_DIRECTORY;
+use crate::quorum::storage::metadata_log::{MetadataLog, MetadataLogError};
+use crate::version::{FORMAT, OtherFormat};
 
-/// Name of the lock file in each data directory.
+/// Name of the lock file in each data directory and in the journal directory.
 pub(super) const NAME: &str = "@lock";
-/// Magic number of the block in the lock file that stores the directory's node id and format version.
+/// Magic number of the identity block. It, the CRC and the format number have the same position in every format,
+/// because any build would take a block with another magic number for corrupt, and overwrite it.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
-/// The current format version of a whole data directory. Older directories are upgraded at startup. Version 2 added log
-/// truncations to journals and compaction state to checkpoints.
-///
-/// The version is stored in the directory's lock file with a magic number and a CRC. Those three fields have the same
-/// position in every version.
-const VERSION: u16 = 2;
-/// The format version while the node has a separate journal directory. It keeps out the builds that would not look for
-/// journals there, and otherwise equals [`VERSION`].
-const JOURNAL_DIR_VERSION: u16 = 3;
-/// The oldest format version that can still be read.
-const OLDEST_VERSION: u16 = 1;
 /// Byte position in the data directory's lock file at which the checksummed data starts. Only the magic number and the
 /// CRC itself come before it.
 const CRC_FROM: usize = 8;
 
 /// Claims `data_dir` for node `node_id`. `file` is the directory's lock file, already locked, which stores the owner's
-/// node id and the format version. Checks both, and writes them if they are missing or the version is older.
+/// node id and the format number. Checks both, and writes them if they are missing.
 ///
 /// # Errors
-/// If the directory belongs to another node or has an unsupported format, or on an I/O error.
+/// If the directory belongs to another node or has another format, or on an I/O error.
 pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i32) -> Result<(), StartError> {
     let directory = data_dir.display();
-    let failed = || StartError::io(format!("cannot read or write the @lock file in the data directory {directory}"));
-    let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(failed())?;
-    let unreadable = !lost.is_empty();
-    let is_known = |version| (OLDEST_VERSION..=JOURNAL_DIR_VERSION).contains(&version);
-    match parse(&block) {
-        Some((VERSION | JOURNAL_DIR_VERSION, found)) if found == node_id => Ok(()),
-        Some((version, found)) if is_known(version) && found != node_id => Err(StartError(format!(
+    let (owner, is_unreadable) = check_format(io, file, data_dir).await?;
+    match owner {
+        Some(found) if found == node_id => Ok(()),
+        Some(found) => Err(StartError(format!(
             "the data directory {directory} belongs to node {found}, but this is node {node_id}; start with \
              --node-id {found}, or with another --data-dir"
         ))),
-        Some((version, _)) if !is_known(version) => Err(StartError(format!(
-            "the data directory {directory} has format {version}, but this version of Corelog supports up to \
-             {JOURNAL_DIR_VERSION}; run the version that wrote the directory, or use another --data-dir"
-        ))),
-        _ => match file.write_durable_at(0, encode(VERSION, node_id).freeze()).await {
-            Err(error) if unreadable => {
+        None => match write(file, node_id).await {
+            Err(error) if is_unreadable => {
                 tracing::warn!(
                     "cannot read or write {directory}/@lock ({error}), which records the data directory's node id and \
                      format version; starting without checking them. Check the file's permissions and the device"
                 );
                 Ok(())
             }
-            written => written.map_err(failed()),
+            written => written.map_err(lock_file_error(data_dir)),
         },
     }
 }
 
-/// Durably marks the directory of the lock file `file` as part of a node with a separate journal directory.
-pub(super) async fn require_journal_dir(file: &File, node_id: i32) -> io::Result<()> {
-    file.write_durable_at(0, encode(JOURNAL_DIR_VERSION, node_id).freeze()).await
+/// Checks, without writing, that no build with another format number has used `dir`, whose lock file is `file`. Returns
+/// the id of the node that the file names, and whether the file is unreadable.
+///
+/// # Errors
+/// If the directory has another format, or on an I/O error.
+pub(super) async fn check_format(io: &Io, file: &File, dir: &Path) -> Result<(Option<i32>, bool), StartError> {
+    let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(lock_file_error(dir))?;
+    let identity = parse(&block);
+    match identity {
+        Some((format, _)) => OtherFormat::check(format)
+            .map_err(|error| StartError(format!("cannot use the directory {}: {error}", dir.display())))?,
+        None => check_format_of_contents(io, dir).await?,
+    }
+    Ok((identity.map(|(_, node_id)| node_id), !lost.is_empty()))
 }
 
-/// Reverses [`require_journal_dir`]. Does nothing if the lock file is unmarked or unreadable.
-pub(super) async fn allow_older_builds(file: &File) -> io::Result<()> {
-    match file.read_at(0, BLOCK).await.ok().and_then(|block| parse(&block)) {
-        Some((JOURNAL_DIR_VERSION, node_id)) => file.write_durable_at(0, encode(VERSION, node_id).freeze()).await,
-        _ => Ok(()),
+/// Checks the format of the metadata log and the checkpoints in a directory that has no identity, such as a backup that
+/// has left out the lock file. All other errors are left to recovery.
+async fn check_format_of_contents(io: &Io, dir: &Path) -> Result<(), StartError> {
+    if let Err(error @ MetadataLogError::OtherFormat(..)) =
+        MetadataLog::inspect(io, &dir.join(METADATA_DIRECTORY)).await
+    {
+        return Err(StartError(error.to_string()));
     }
+    let root = journals_dir(dir);
+    for number in recovery::journals(io, &root).await.unwrap_or_default() {
+        if let Err(error) = checkpoint::load(io, &root.join(number.to_string())).await
+            && error.kind() == io::ErrorKind::Unsupported
+        {
+            return Err(StartError(error.to_string()));
+        }
+    }
+    Ok(())
+}
+
+fn lock_file_error(dir: &Path) -> impl FnOnce(io::Error) -> StartError {
+    StartError::io(format!("cannot read or write the @lock file in the data directory {}", dir.display()))
+}
+
+/// Durably writes the identity to the lock file `file`.
+pub(super) async fn write(file: &File, node_id: i32) -> io::Result<()> {
+    file.write_durable_at(0, encode(FORMAT, node_id).freeze()).await
 }
 
 /// Returns the id of the node that owns the directory, or `None` if the identity is missing or unreadable.
@@ -85,11 +104,11 @@ pub(super) async fn node_of(io: &Io, data_dir: &Path) -> Option<i32> {
     parse(&file.read_at(0, BLOCK).await.ok()?).map(|(_, node_id)| node_id)
 }
 
-fn encode(version: u16, node_id: i32) -> Buffer {
+fn encode(format: u16, node_id: i32) -> Buffer {
     let mut block = BytesMut::with_capacity(BLOCK);
     block.put_u32_le(MAGIC);
     block.put_u32_le(0);
-    block.put_u16_le(version);
+    block.put_u16_le(format);
     block.put_u16_le(0);
     block.put_i32_le(node_id);
     block.resize(BLOCK, 0);
@@ -98,16 +117,16 @@ fn encode(version: u16, node_id: i32) -> Buffer {
     Buffer::copy_of(&block)
 }
 
-/// Parses the format version and node id. The node id is only meaningful for a supported version.
+/// Parses the format number and the node id. The node id is only meaningful in the format of this build.
 fn parse(block: &[u8]) -> Option<(u16, i32)> {
     let mut block = block.get(..BLOCK)?;
     let crc = crc32c::crc32c(&block[CRC_FROM..]);
     if block.get_u32_le() != MAGIC || block.get_u32_le() != crc {
         return None;
     }
-    let version = block.get_u16_le();
+    let format = block.get_u16_le();
     block.advance(2);
-    Some((version, block.get_i32_le()))
+    Some((format, block.get_i32_le()))
 }
 
 #[cfg(test)]
@@ -134,16 +153,14 @@ mod tests {
         let error = claim(8).expect_err("another node's directory must be rejected");
         assert!(error.contains("belongs to node 7") && error.contains("--node-id 7"), "{error}");
 
-        world.block_on(node, |io| put(io, encode(JOURNAL_DIR_VERSION + 1, 7)));
-        let error = claim(7).expect_err("a newer format must be rejected");
-        assert!(error.contains("has format 4") && error.contains("supports up to 3"), "{error}");
-
-        world.block_on(node, |io| put(io, encode(OLDEST_VERSION, 7)));
-        assert!(claim(8).expect_err("another node's directory must be rejected").contains("belongs to node 7"));
-        assert_eq!(claim(7), Ok(()), "an older format must be accepted");
+        for format in [FORMAT - 1, FORMAT + 1] {
+            world.block_on(node, |io| put(io, encode(format, 7)));
+            let error = claim(7).expect_err("another format must be rejected");
+            assert!(error.contains(&format!("has format {format}")), "{error}");
+        }
 
         // A corrupt identity block can be claimed by any node.
-        let mut corrupt = BytesMut::from(&encode(VERSION, 7)[..]);
+        let mut corrupt = BytesMut::from(&encode(FORMAT, 7)[..]);
         corrupt[12] ^= 1;
         world.block_on(node, |io| put(io, Buffer::copy_of(&corrupt)));
         assert_eq!(claim(8), Ok(()));

@@ -5,7 +5,7 @@
 //! at each startup and every [`TOKEN_INTERVAL`], so an older copy of either side does not match the other side.
 //!
 //! Invariant: while the journal directory may hold a journal, the data side has a durable pairing that accepts the
-//! directory's token, and the data directories have a format version that builds without this module reject.
+//! directory's token.
 
 mod pairing;
 
@@ -91,15 +91,12 @@ impl<'a> JournalDir<'a> {
     }
 
     /// Pairs the directory with the data directories under a new token. Must complete before any journal is written.
-    /// `lock_files` are those of the data directories.
-    pub(super) async fn pair(&mut self, lock_files: &[File]) -> io::Result<()> {
+    pub(super) async fn pair(&mut self) -> io::Result<()> {
         let (io, Some((dir, lock_file))) = (self.io, &self.claimed) else { return Ok(()) };
         if self.pairing.is_none() && !self.is_kept() {
             return Ok(());
         }
-        for file in lock_files.iter().chain([lock_file]) {
-            identity::require_journal_dir(file, self.config.node_id).await?;
-        }
+        identity::write(lock_file, self.config.node_id).await?;
         // A pairing that a killed startup removed must not come back after a power failure.
         io.sync_dir(&self.data_dir.join(METADATA_DIRECTORY)).await?;
         let (id, token) = self.pairing.as_ref().map_or_else(|| (io.random_u64(), 0), |found| (found.id, found.token));
@@ -108,12 +105,7 @@ impl<'a> JournalDir<'a> {
         pairing.write(io, &journal_side(dir)).await?;
         io.sync_dir(dir).await?;
         change_token(io, self.data_dir, pairing).await?;
-        io.sync_dir(&self.data_dir.join(METADATA_DIRECTORY)).await?;
-        for data_dir in &self.config.data_dirs {
-            // The lock file may be new.
-            io.sync_dir(data_dir).await?;
-        }
-        Ok(())
+        io.sync_dir(&self.data_dir.join(METADATA_DIRECTORY)).await
     }
 
     fn is_kept(&self) -> bool {
@@ -122,9 +114,9 @@ impl<'a> JournalDir<'a> {
 
     /// Completes startup once every shard has adopted its logs. Keeps the directory locked and its token changing,
     /// or ends the pairing if the journals are now in the data directories.
-    pub(super) async fn finish(self, lock_files: &[File], failure: DiskFailure) -> io::Result<()> {
+    pub(super) async fn finish(self, failure: DiskFailure) -> io::Result<()> {
         if !self.is_kept() {
-            return self.unpair(lock_files).await;
+            return self.unpair().await;
         }
         if let Err(error) = metadata_reserve(self.io, self.data_dir, None).await.replenish().await {
             tracing::warn!(
@@ -153,7 +145,7 @@ impl<'a> JournalDir<'a> {
         Ok(())
     }
 
-    async fn unpair(&self, lock_files: &[File]) -> io::Result<()> {
+    async fn unpair(&self) -> io::Result<()> {
         let (io, dir) = (self.io, self.claimed.as_ref().map(|(dir, _)| *dir));
         if let Some(dir) = dir {
             io.sync_dir(&journals_dir(dir)).await?;
@@ -168,9 +160,6 @@ impl<'a> JournalDir<'a> {
         }
         // An earlier startup may have been killed between the removal and this flush.
         io.sync_dir(&self.data_dir.join(METADATA_DIRECTORY)).await?;
-        for file in lock_files {
-            identity::allow_older_builds(file).await?;
-        }
         if let Some(dir) = dir {
             io.remove_file(&journal_side(dir)).await.or_else(|error| is_absent(&error).then_some(()).ok_or(error))?;
             tracing::info!("the journal directory {} is retired; remove --retire-journal-dir", dir.display());
@@ -204,6 +193,7 @@ async fn lock_dir(io: &Io, dir: &Path) -> Result<File, StartError> {
     super::data_dir::make_dir(io, dir).await.map_err(failed(remedy))?;
     let file = io.open(&dir.join(identity::NAME), OpenMode::Create).await.map_err(failed(remedy))?;
     lock(io, &file).await.map_err(failed("stop the other broker, or give each broker its own --journal-dir"))?;
+    identity::check_format(io, &file, dir).await?;
     Ok(file)
 }
 

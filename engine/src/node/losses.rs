@@ -15,9 +15,8 @@ use super::{NodeConfig, StartError, identity, journal_dir};
 use crate::io::Io;
 use crate::log::PartitionId;
 use crate::log::recovery::{Recovered, RecoveredLog};
-use crate::metadata::{MetadataImage, features};
+use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
-use crate::version::Version;
 
 /// The result of the startup checks for missing data.
 pub(super) struct Losses {
@@ -69,7 +68,7 @@ impl Losses {
     ///
     /// In a cluster, a loss needs no consent if every affected partition has an electable replica on another broker. A
     /// directory that is no longer configured does need it, because it was probably left out by mistake. Several
-    /// brokers can pass this check at once, so the controller repeats it at registration, which needs [`Version::V2`].
+    /// brokers can pass this check at once, so the controller repeats it at registration.
     ///
     /// # Errors
     /// If data is missing, and neither other brokers nor `--accept-loss` make up for it.
@@ -92,8 +91,7 @@ impl Losses {
             Err(error) => error,
         };
         let is_configured = |path: &String| config.data_dirs.iter().any(|dir| dir == Path::new(path));
-        let is_checked_by_controller = config.cluster.is_some() && features::version(scan.image) >= Version::V2;
-        if !is_checked_by_controller || !directories.missing.iter().all(is_configured) {
+        if config.cluster.is_none() || !directories.missing.iter().all(is_configured) {
             return Err(error);
         }
         let (own, without_files, mut replicas_to_copy) = (config.node_id, scan.lost_ids(), 0);

@@ -32,7 +32,6 @@ impl Core {
         if self.config().cluster.is_none() {
             return self.answer_as_single_node(request).await;
         }
-        checks::check_version(&self.image())?;
         match self.controller(ControllerRequest::Operations(to_json(&request))).await.ok_or_else(stopping)? {
             ControllerReply::Operations(result) => result,
             other => unreachable!("unexpected reply to a request about operations: {other:?}"),

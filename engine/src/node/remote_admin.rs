@@ -23,7 +23,6 @@ use crate::io::store::StoreError;
 use crate::log::PartitionId;
 use crate::metadata::acls::{Operation, ResourceType};
 use crate::metadata::configs::topic_configs::is_tiered;
-use crate::metadata::features;
 use crate::metadata::image::LocalImage;
 use crate::metadata::remote::RemotePointer;
 use crate::protocol::{ApiError, ErrorCode};
@@ -39,7 +38,6 @@ pub use crate::remote::verify::Verified;
 use crate::remote::verify::{self, REQUEST_BYTES};
 use crate::shard::message::{Reply, Request, owner};
 pub use crate::shard::tiering::{AdoptionEffect, TierStatus};
-use crate::version::Version;
 
 /// One step of a `corelog remote` command. Each variant names the type of its response.
 #[derive(Debug, Serialize, Deserialize)]
@@ -183,9 +181,6 @@ impl RemoteAdmin {
     pub async fn serve_for(&self, request: RemoteRequest, caller: &dyn Caller) -> Result<Vec<u8>, ApiError> {
         if matches!(request, RemoteRequest::Status) {
             return json(self.status().await);
-        }
-        if features::version(&self.image()) < Version::V3 {
-            return Err(invalid("Tiered storage needs corelog.version 3. Run `corelog cluster upgrade`."));
         }
         // Only a verification reads records. The other requests hold one manifest or backup at a time.
         let max_bytes = match request {

@@ -28,7 +28,6 @@ use crate::metadata::configs::resource_configs::ShareOffsetReset;
 use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
-use crate::version::Version;
 
 /// Returns true if the `share.version` feature enables share groups.
 pub fn are_enabled(core: &Core) -> bool {
@@ -112,12 +111,7 @@ async fn choose_start_offsets(
     }
     let lags = backlog::ask_leaders(core, &origins, &mut BTreeSet::new()).await;
     for ((id, _), lag) in origins.iter().zip(lags) {
-        match lag {
-            Ok(lag) => chosen.push(((id.topic_id, id.partition), lag.offset)),
-            // The cluster's version does not allow asking another broker.
-            Err(ErrorCode::UnsupportedVersion) => chosen.push(((id.topic_id, id.partition), -1)),
-            Err(_) => {}
-        }
+        chosen.extend(lag.map(|lag| ((id.topic_id, id.partition), lag.offset)));
     }
     Ok(chosen)
 }
@@ -198,7 +192,6 @@ pub async fn describe(
         return Ok(positions);
     }
     let replies = call_share_coordinators(core, keys, |_| ShareAction::Summarize, true).await?;
-    let wants_lag = wants_lag && features::version(&core.image()) >= Version::V4;
     // The index of each position that needs a lag, with its start offset plus its completed records.
     let mut progress = Vec::new();
     for (index, (position, reply)) in positions.iter_mut().zip(replies).enumerate() {
@@ -228,8 +221,7 @@ pub async fn describe(
     Ok(positions)
 }
 
-/// Asks a partition's leader for its high watermark, which needs [`Version::V4`]. The request is sent before this
-/// function returns.
+/// Asks a partition's leader for its high watermark. The request is sent before this function returns.
 fn high_watermark(core: &Core, key: &SharePartitionKey) -> impl Future<Output = Result<i64, ErrorCode>> + use<> {
     let id = PartitionId { topic_id: key.topic_id, partition: key.partition };
     let latest =

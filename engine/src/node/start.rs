@@ -227,12 +227,12 @@ impl Core {
         directories.set_cluster_id(&image.cluster_id);
         directories.record_startup(io, data_dirs).await;
         journal_dir
-            .pair(&lock_files)
+            .pair()
             .await
             .map_err(StartError::io("cannot pair the journal directory with the data directories"))?;
         let early = self.distribute_logs(recovered, &image, &locations, directories, sender).await?;
         journal_dir
-            .finish(&lock_files, self.0.failure.clone())
+            .finish(self.0.failure.clone())
             .await
             .map_err(StartError::io("cannot record the location of the journals"))?;
         early.into_iter().for_each(|message| self.receive(message));

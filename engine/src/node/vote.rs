@@ -17,10 +17,8 @@ use super::core::Core;
 use crate::controller::voters::AUTO_REPLACE_DISK;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::metadata::brokers::Voter;
-use crate::metadata::features;
 use crate::protocol::Uuid;
 use crate::quorum::member::Member;
-use crate::version::Version;
 
 /// Interval between checks of the vote, and between requests to restore it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,9 +121,6 @@ impl<'a> Vote<'a> {
     /// Sentences that explain why the step is not possible now.
     async fn request_restoration(&self) -> Result<(), String> {
         let before = self.member.image();
-        if features::version(&before) < Version::V2 {
-            return Err(format!("{AUTO_REPLACE_DISK} takes effect only after `corelog cluster upgrade`. "));
-        }
         let request = ControllerRequest::RestoreVote(self.core.config().node_id, self.own.clone());
         match self.member.request(self.core.io(), request).await {
             Some(ControllerReply::Done(Ok(()))) if self.member.image().voters != before.voters => Ok(()),

@@ -70,15 +70,7 @@ pub struct Hello {
     /// receiver.
     pub cluster_id: Option<String>,
 }
-fields!(Hello {
-    identity,
-    bootstrap,
-    nonce,
-    echo,
-    round,
-    #[since(V4)]
-    cluster_id
-});
+fields!(Hello { identity, bootstrap, nonce, echo, round, cluster_id });
 
 /// The reason why bootstrap has not completed, for reporting to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]

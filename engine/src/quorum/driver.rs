@@ -169,9 +169,7 @@ impl<'a> Driver<'a> {
     async fn watch_load(&self) {
         let is_moving = |image: &MetadataImage| image.operations.moving_data().is_some();
         let is_needed = |image: &MetadataImage| {
-            self.member.is_active()
-                && (is_moving(image) || automatic::is_enabled(image, self.settings))
-                && checks::check_version(image).is_ok()
+            self.member.is_active() && (is_moving(image) || automatic::is_enabled(image, self.settings))
         };
         let mut balancer = AutomaticBalancer::default();
         loop {

@@ -74,8 +74,8 @@ variants!(Message {
     10 => Request(request),
     11 => Reply(number, offset, reply),
     12 => Voters(offset, addresses),
-    #[since(V5)] 13 => RequestLoad(number),
-    #[since(V5)] 14 => Load(number, report),
+    13 => RequestLoad(number),
+    14 => Load(number, report),
 });
 
 impl PeerMessage for Message {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::index::RemoteChecksumRange;
-use super::manifest::{Checksum, unseal};
+use super::manifest::{Checksum, has_other_format, unseal};
 use super::names;
 use super::validation::{Checked, TOO_LARGE, corrupt};
 use crate::io::local::{FifoLock, Notify};
@@ -216,6 +216,14 @@ impl StoreClient {
             }
             if let Some(json) = unseal(&sealed).map(|json| sealed.slice_ref(json)) {
                 return self.parse(name, json, parse).await;
+            }
+            // `Corrupt` would let a restore go on without the object.
+            if has_other_format(&sealed) {
+                let message = format!(
+                    "{name} was written by a build of Corelog with other formats; read the store with that build, or \
+                     give this cluster another prefix"
+                );
+                return Err(self.count(StoreError::new(StoreErrorKind::WrongStore, message)));
             }
         }
         Err(self.count(StoreError::new(StoreErrorKind::Corrupt, format!("{name} fails its checksum"))))

@@ -16,9 +16,8 @@ use crate::io::store::StoreError;
 use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::metadata::remote::{ObjectSummary, RemotePointer};
+use crate::version::FORMAT;
 
-/// The version of the manifest, page and index formats.
-pub(crate) const FORMAT_VERSION: u32 = 2;
 /// The number of entries in a page. A manifest lists at most twice as many objects itself.
 pub(crate) const PAGE_ENTRIES: usize = 256;
 /// The maximum size of a manifest, as JSON and in memory. It allows for five million objects.
@@ -44,17 +43,32 @@ impl Checksum {
     }
 }
 
-/// Encodes `contents` as JSON with its own checksum, for an object that must be readable without a pointer.
+/// Encodes `contents` as JSON with the format number and a checksum of both, for an object that must be readable
+/// without a pointer. The format number of a manifest also covers its pages and indexes.
 pub(crate) fn seal(contents: &impl Serialize) -> Vec<u8> {
-    let json = serde_json::to_string(contents).expect("the contents can be serialized");
-    format!(r#"{{"crc32c":"{:08x}","contents":{json}}}"#, crc32c::crc32c(json.as_bytes())).into_bytes()
+    let covered = serde_json::to_string(contents).expect("the contents can be serialized") + &format_field();
+    format!(r#"{{"crc32c":"{:08x}","contents":{covered}}}"#, crc32c::crc32c(covered.as_bytes())).into_bytes()
 }
 
-/// Returns the JSON of the contents in the result of [`seal`], or `None` if it fails its checksum.
+/// Returns the JSON of the contents in the result of [`seal`], or `None` if it is corrupt or has another format.
 pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
+    checked_part(bytes)?.strip_suffix(format_field().as_bytes())
+}
+
+/// Returns true if a sealed object is intact, but a build with another format number has written it.
+pub(crate) fn has_other_format(bytes: &[u8]) -> bool {
+    checked_part(bytes).is_some_and(|covered| !covered.ends_with(format_field().as_bytes()))
+}
+
+fn format_field() -> String {
+    format!(r#","format":{FORMAT}"#)
+}
+
+/// Returns the bytes that the checksum of a sealed object covers, if they match it. Every format has this envelope.
+fn checked_part(bytes: &[u8]) -> Option<&[u8]> {
     let (crc, rest) = bytes.strip_prefix(br#"{"crc32c":""#)?.split_at_checked(8)?;
-    let json = rest.strip_prefix(br#"","contents":"#)?.strip_suffix(b"}")?;
-    (crc == format!("{:08x}", crc32c::crc32c(json)).as_bytes()).then_some(json)
+    let covered = rest.strip_prefix(br#"","contents":"#)?.strip_suffix(b"}")?;
+    (crc == format!("{:08x}", crc32c::crc32c(covered)).as_bytes()).then_some(covered)
 }
 
 /// Checks that `entries` are contiguous and that their size is plausible. Returns the offsets that they cover.
@@ -218,8 +232,6 @@ pub(crate) struct CrossingTransaction {
 /// The objects of one partition, with enough about its topic to recreate that from the store alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    /// The [`FORMAT_VERSION`].
-    pub version: u32,
     pub topic: String,
     pub partitions: usize,
     pub configs: BTreeMap<String, String>,
@@ -264,7 +276,6 @@ impl Manifest {
     }
 
     fn validate(&self, partition: i32, sequence: u64) -> Checked {
-        require(self.version == FORMAT_VERSION, MALFORMED)?;
         validate_description(&self.topic, self.partitions, &self.configs)?;
         require((partition as usize) < self.partitions, "its topic does not have its partition")?;
         self.inherited.iter().try_for_each(|inherited| inherited.contents.validate())?;
@@ -326,6 +337,7 @@ mod tests {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(unseal(&damaged), None, "bit {bit}");
+            assert!(!has_other_format(&damaged), "bit {bit}");
         }
     }
 }

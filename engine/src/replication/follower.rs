@@ -264,7 +264,6 @@ mod tests {
     /// (H, Q and D in the compaction model).
     fn after(own: CompactionBounds, end: i64, [holes, settled, removed]: [i64; 3]) -> Option<CompactionBounds> {
         let append = Append {
-            has_remote_records: false,
             age_ms: 0,
             append_ages: Vec::new(),
             leader_epoch: 0,

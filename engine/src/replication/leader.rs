@@ -346,7 +346,6 @@ impl Leader {
             high_watermark: committed.high_watermark,
             log_start: log.start,
             bounds: log.bounds,
-            has_remote_records: false,
             age_ms: 0,
             append_ages: Vec::new(),
         }

@@ -91,9 +91,6 @@ pub struct Append {
     pub log_start: i64,
     /// The offsets up to which the leader's log has been compacted.
     pub bounds: CompactionBounds,
-    /// True if the records below `log_start` are in the remote tier. The leader then answers requests for its log
-    /// state (rule TS15 in `engine/docs/tiered-storage.md`), even if the follower's metadata has an older version.
-    pub has_remote_records: bool,
     /// The minimum time in milliseconds since the partition's first leader received any of the batches; 0 if they are
     /// new or their age is unknown. An age, unlike a time, does not depend on the offset between two brokers' clocks.
     pub age_ms: u64,
@@ -113,11 +110,7 @@ fields!(Append {
     high_watermark,
     log_start,
     bounds,
-    #[since(V3)]
-    has_remote_records,
-    #[since(V4)]
     age_ms,
-    #[since(V5)]
     append_ages
 });
 

@@ -49,10 +49,9 @@ use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::configs::broker_configs::BrokerValues;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::metadata::image::Topic;
-use crate::metadata::{MetadataDelta, MetadataImage, features};
+use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
-use crate::version::Version;
 use admission::{RegexLookups, WaitQueue};
 use limits::ExistingClientReserve;
 use trimming::LogTrimmer;
@@ -745,7 +744,6 @@ impl Coordinators {
             now_ms,
             wall_clock_ms: self.context.io.wall_clock_ms(),
             clock_is_suspect: self.context.steady_clock.is_suspect(&self.context.io),
-            version: features::version(&self.context.image()),
             topics: &topics,
             has_space,
             max_record_bytes: max_batch_bytes.saturating_sub(BATCH_OVERHEAD),
@@ -821,7 +819,7 @@ impl Coordinators {
         let unmarked = &mut slots.get_mut(&id)?.unmarked_snapshot;
         *unmarked = step.first_needed_offset.or(*unmarked);
         let offset = unmarked.take_if(|_| !step.records.is_empty())?;
-        (features::version(&self.context.image()) >= Version::V5).then(|| snapshot_mark::encode(id.topic_id, offset))
+        Some(snapshot_mark::encode(id.topic_id, offset))
     }
 
     fn set_appending(&self, id: PartitionId, appending: bool) {

@@ -490,7 +490,7 @@ impl Shard {
             Request::AcquireFollowerRate(bytes) => {
                 let context = self.context.clone();
                 io.spawn(Class::Replication, async move {
-                    replicas::throttles::acquire_follower_rate(&context, context.settings.node_id, bytes).await;
+                    replicas::throttles::acquire_follower_rate(&context, bytes).await;
                     reply.send(Reply::AcquireFollowerRate)
                 });
             }

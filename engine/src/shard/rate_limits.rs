@@ -2,8 +2,7 @@
 //!
 //! All shards draw from the same limiters, so a limit holds however the work is spread over them.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use crate::io::SharedRateLimiter;
 
@@ -12,7 +11,8 @@ use crate::io::SharedRateLimiter;
 pub(crate) struct NodeRateLimiters {
     /// For `leader.replication.throttled.rate`.
     pub(super) leader: SharedRateLimiter,
-    followers: Mutex<BTreeMap<i32, Arc<SharedRateLimiter>>>,
+    /// For `follower.replication.throttled.rate`.
+    pub(super) follower: SharedRateLimiter,
     /// For the throttle of an operation: the bytes that this broker sends, and those that it receives.
     pub(super) sent_moves: SharedRateLimiter,
     pub(super) received_moves: SharedRateLimiter,
@@ -22,12 +22,4 @@ pub(crate) struct NodeRateLimiters {
     pub(super) log_dir_moves: SharedRateLimiter,
     /// For `remote.log.manager.copy.max.bytes.per.second` and `remote.log.manager.fetch.max.bytes.per.second`.
     pub(super) remote: [Arc<SharedRateLimiter>; 2],
-}
-
-impl NodeRateLimiters {
-    /// Returns the limiter for the `follower.replication.throttled.rate` of `broker`. That is this node, except below
-    /// `corelog.version` 4, where each leader applies the limit of its followers.
-    pub(super) fn follower(&self, broker: i32) -> Arc<SharedRateLimiter> {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner).entry(broker).or_default().clone()
-    }
 }

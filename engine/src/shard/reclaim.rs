@@ -23,8 +23,6 @@ use super::upcalls::{RequestRouter, Upcall};
 use crate::io::{Instant, YieldBudget};
 use crate::log::partition::SharedLog;
 use crate::log::{Log, PartitionId};
-use crate::metadata::features;
-use crate::version::Version;
 
 /// The pause between two rounds of requests to the leaders.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -119,12 +117,10 @@ impl SpaceReclaimer {
             by_leader.entry(router.locate_leader(&image, part.id)).or_default().push(part);
         }
         let mut replies = Vec::new();
-        for ((leader, _), parts) in &by_leader {
-            let is_local = !self.context.is_clustered || *leader == self.context.settings.node_id;
-            let may_ask = is_local || features::version(&image) >= Version::V6;
+        for parts in by_leader.values() {
             for parts in parts.chunks(MAX_PARTS_PER_REQUEST) {
-                let ask = || router.clone().route_to_leader(parts[0].id, Request::ReclaimSpace(parts.to_vec()));
-                replies.push((parts, may_ask.then(ask)));
+                let reply = router.clone().route_to_leader(parts[0].id, Request::ReclaimSpace(parts.to_vec()));
+                replies.push((parts, reply));
             }
         }
         drop((router, image));
@@ -134,7 +130,7 @@ impl SpaceReclaimer {
                 io.sleep_until(deadline).await;
                 None
             };
-            let ends = match or(async { reply?.await }, timeout).await {
+            let ends = match or(reply, timeout).await {
                 Some(Reply::ReclaimSpace(ends)) => ends,
                 _ => Vec::new(),
             };

@@ -149,20 +149,6 @@ fn a_file_that_exceeds_the_limit_by_itself_deletes_no_records() {
     assert_ne!(broker.append_keyed(broker.id(0), 70), ErrorCode::None);
 }
 
-#[test]
-fn reserves_and_other_files_count_only_after_the_upgrade() {
-    let world = Rc::new(World::new(1, Faults::none()));
-    let settings =
-        Settings::new(1, [("corelog.version.max".to_owned(), "3".to_owned())].into()).expect("valid settings");
-    let node = world.add_node();
-    let broker = Broker::start(world, node, NodeConfig { settings, ..config(LIMIT) }, 1, &[("segment.ms", "1000")]);
-    for number in 0..(MAX_RECORD_BYTES / VALUE_BYTES as u64) as i64 + 10 {
-        assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None);
-    }
-    broker.world.run_for(Duration::from_secs(20));
-    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
-}
-
 /// Counting the startup reserves against such a limit would delete every record of an existing node.
 #[test]
 fn limit_below_the_fixed_part_stops_only_a_new_node() {

@@ -1,8 +1,9 @@
-//! Tests that data directories of every on-disk format version can still be opened and read.
+//! Tests that stored data directories of this build's format can be read, and that those of another are left alone.
 //!
-//! `engine/tests/fixtures` holds each version's files after a clean stop, a kill and a compaction, with trailing zeros
-//! removed. Each fixture's `EXPECTED` file lists the original lengths and the expected records. After a format change,
-//! `FORMAT=3 cargo test -p corelog-engine --test node formats` writes the fixtures for the new version.
+//! `engine/tests/fixtures` holds a node's files after a clean stop, a kill and a compaction, without trailing zeros.
+//! Each fixture's `EXPECTED` file lists the original lengths and the expected records. After a format change,
+//! `UPDATE_GOLDEN=1 cargo test -p corelog-engine --test node formats` writes them again. A development build has
+//! written the files in `other-format`.
 
 #![expect(clippy::disallowed_methods, reason = "fixtures are files of the repository")]
 
@@ -12,9 +13,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::io::sim::{Faults, World};
+use engine::node::{JournalLocation, NodeConfig};
+use engine::version::Version;
 
+use crate::journal_dir::start_error;
 use crate::test_node::TestNode;
-use crate::written::{DiskSnapshot, Partition, compacted, config, read_partition, write_snapshot};
+use crate::written::{DiskSnapshot, Partition, compacted, config, files, read_partition, write_snapshot};
 
 const EXPECTED: &str = "EXPECTED";
 
@@ -24,6 +28,8 @@ fn fixtures() -> PathBuf {
 
 /// Saves a node's files and expected records as a fixture.
 fn save_fixture(directory: &Path, snapshot: &DiskSnapshot) {
+    assert_eq!(Version::RELEASED, None, "the fixtures of a release must stay; save the new ones next to them");
+    fs::remove_dir_all(directory).ok();
     let mut expected = String::new();
     for (path, content) in &snapshot.files {
         let path = path.strip_prefix("/data").expect("all files are in the data directory");
@@ -74,15 +80,13 @@ fn load_fixture(directory: &Path) -> DiskSnapshot {
 }
 
 #[test]
-fn directories_of_every_format_open() {
-    if let Ok(format) = std::env::var("FORMAT") {
-        save_fixture(&fixtures().join(format!("{format}-stopped")), &write_snapshot(1, true, 3_000));
-        save_fixture(&fixtures().join(format!("{format}-killed")), &write_snapshot(1, false, 3_000));
-        save_fixture(&fixtures().join(format!("{format}-compacted")), &compacted(write_snapshot(1, true, 3_000)));
+fn stored_directories_open() {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        save_fixture(&fixtures().join("stopped"), &write_snapshot(1, true, 3_000));
+        save_fixture(&fixtures().join("killed"), &write_snapshot(1, false, 3_000));
+        save_fixture(&fixtures().join("compacted"), &compacted(write_snapshot(1, true, 3_000)));
     }
-    let mut identities = Vec::new();
-    for directory in fs::read_dir(fixtures()).expect("the fixtures directory exists") {
-        let directory = directory.expect("a directory").path();
+    for directory in ["stopped", "killed", "compacted"].map(|name| fixtures().join(name)) {
         let snapshot = load_fixture(&directory);
         let world = World::new(2, Faults::none());
         let node = world.add_node();
@@ -97,8 +101,32 @@ fn directories_of_every_format_open() {
             assert!(known.batches.iter().all(|(offset, (crc, _))| seen.batches.get(offset) == Some(crc)), "{label}");
             assert_eq!(seen.committed, known.committed, "{label}");
         }
-        identities.push(snapshot.files[Path::new("/data/@lock")].clone());
     }
-    let today = write_snapshot(1, true, 300).files[Path::new("/data/@lock")].clone();
-    assert!(identities.contains(&today), "the current format must have a fixture");
+}
+
+#[test]
+fn a_directory_of_another_format_is_refused_and_left_unchanged() {
+    let as_data_dir = NodeConfig { accept_loss: true, ..config() };
+    let as_journal_dir = NodeConfig {
+        data_dirs: vec!["/new".into()],
+        journal_location: JournalLocation::Separate("/data".into()),
+        ..as_data_dir.clone()
+    };
+    for (config, missing, refused) in [
+        (&as_data_dir, &[][..], "the directory /data"),
+        (&as_data_dir, &["@lock"], "the metadata log"),
+        (&as_data_dir, &["@lock", "@metadata"], "the checkpoint"),
+        (&as_journal_dir, &["@metadata", "meta.properties"], "the directory /data"),
+        (&as_journal_dir, &["@lock", "@metadata", "meta.properties"], "the checkpoint"),
+    ] {
+        let mut snapshot = load_fixture(&fixtures().join("other-format/data"));
+        snapshot.files.retain(|path, _| !missing.iter().any(|name| path.starts_with(Path::new("/data").join(name))));
+        let (world, node) = snapshot.restore(1);
+        let error = start_error(&world, node, config.clone(), None).expect("the node must not start");
+        assert!(error.contains(refused) && error.contains("Run the build that wrote it"), "{error}");
+        let mut after = files(&world, node);
+        // Locking a directory creates an empty lock file.
+        after.retain(|path, content| path.starts_with("/data") && !(path.ends_with("@lock") && content.is_empty()));
+        assert!(after == snapshot.files, "a file has changed after: {error}");
+    }
 }

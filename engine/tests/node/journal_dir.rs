@@ -31,6 +31,31 @@ fn retiring(dir: &str) -> NodeConfig {
     NodeConfig { journal_location: JournalLocation::Retiring(dir.into()), ..plain() }
 }
 
+/// Starts a node, kills it, and returns the error of its startup, if any. Another process has locked the file `locked`.
+pub(crate) fn start_error(
+    world: &World,
+    node: NodeId,
+    config: NodeConfig,
+    locked: Option<&'static str>,
+) -> Option<String> {
+    let (config, result) = (Arc::new(config), Rc::new(RefCell::new(None)));
+    let mut mailboxes: Vec<_> = node_mailboxes(&config).into_iter().map(Some).collect();
+    world.start(node, config.shards + 1, |io| {
+        let mailbox = mailboxes[io.core()].take().expect("a core starts once");
+        let (config, result) = (config.clone(), result.clone());
+        async move {
+            let file = io.open(Path::new(locked.unwrap_or("/none")), OpenMode::Read).await;
+            file.iter().for_each(|file| drop(file.try_lock()));
+            let started = engine::node::start(io, mailbox, config).await;
+            result.replace(Some(started.err().map(|error| error.to_string())));
+            std::future::pending().await
+        }
+    });
+    assert!(world.run_until(Duration::from_secs(600), || result.borrow().is_some()));
+    world.crash(node, CrashKind::Kill);
+    result.take().flatten()
+}
+
 struct Machine {
     world: Rc<World>,
     node: NodeId,
@@ -71,22 +96,7 @@ impl Machine {
 
     /// Returns the error with which the startup fails, if any. Another process has locked the file `locked`.
     fn try_start(&self, config: NodeConfig, locked: Option<&'static str>) -> Option<String> {
-        let (config, result) = (Arc::new(config), Rc::new(RefCell::new(None)));
-        let mut mailboxes: Vec<_> = node_mailboxes(&config).into_iter().map(Some).collect();
-        self.world.start(self.node, config.shards + 1, |io| {
-            let mailbox = mailboxes[io.core()].take().expect("a core starts once");
-            let (config, result) = (config.clone(), result.clone());
-            async move {
-                let file = io.open(Path::new(locked.unwrap_or("/none")), OpenMode::Read).await;
-                file.iter().for_each(|file| drop(file.try_lock()));
-                let started = engine::node::start(io, mailbox, config).await;
-                result.replace(Some(started.err().map(|error| error.to_string())));
-                std::future::pending().await
-            }
-        });
-        assert!(self.world.run_until(Duration::from_secs(600), || result.borrow().is_some()));
-        self.world.crash(self.node, CrashKind::Kill);
-        result.take().flatten()
+        start_error(&self.world, self.node, config, locked)
     }
 
     fn assert_refused(&self, config: NodeConfig, expected: &str) {
@@ -106,14 +116,11 @@ impl Machine {
         self.world.file_content(self.node, path.as_ref()).expect("the file exists")
     }
 
-    /// Returns whether `/data`, `/more` and `/fast` have journal files, and the format versions of the first two.
-    fn layout(&self) -> ([bool; 3], [u8; 2]) {
+    /// Returns whether `/data`, `/more` and `/fast` have journal files.
+    fn layout(&self) -> [bool; 3] {
         let mut files = self.world.files(self.node);
         files.retain(|(path, _)| path.extension().is_some_and(|extension| extension == "journal"));
-        (
-            ["/data", "/more", "/fast"].map(|dir| files.iter().any(|(path, _)| path.starts_with(dir))),
-            ["/data/@lock", "/more/@lock"].map(|lock| self.content(lock)[8]),
-        )
+        ["/data", "/more", "/fast"].map(|dir| files.iter().any(|(path, _)| path.starts_with(dir)))
     }
 }
 
@@ -121,10 +128,10 @@ impl Machine {
 fn directory_is_adopted_moved_and_retired() {
     let mut machine = Machine::after(1, plain());
     machine.run(separate("/fast"));
-    assert_eq!(machine.layout(), ([false, false, true], [3, 3]));
+    assert_eq!(machine.layout(), [false, false, true]);
     machine.run(NodeConfig { shards: 3, ..separate("/fast") });
     machine.run(retiring("/fast"));
-    assert_eq!(machine.layout(), ([true, true, false], [2, 2]));
+    assert_eq!(machine.layout(), [true, true, false]);
     for config in [retiring("/fast"), retiring("/gone"), plain(), separate("/fast")] {
         machine.run(config);
     }

@@ -13,7 +13,6 @@ use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsRe
 use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ApiKey, Decoder, Encoder, Message, RequestHeader, ResponseHeader, Uuid, next_frame};
-use engine::version::Version;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConnection, Stream};
 use serde::Serialize;
@@ -166,8 +165,8 @@ pub(crate) struct Connection {
     _guard: Option<Box<dyn Send>>,
     /// The versions that the broker supports, by API key.
     apis: BTreeMap<i16, RangeInclusive<i16>>,
-    /// The highest level of `corelog.version` that the broker supports. `None` for Apache Kafka.
-    max_level: Option<i16>,
+    /// True if the broker knows the feature `corelog.version`, which Apache Kafka does not.
+    is_corelog: bool,
     /// True once the broker has sent a Kafka response, which shows that the security protocol is right.
     is_established: bool,
     /// The time from which the connection is not reused, because its SASL session is about to expire.
@@ -252,7 +251,7 @@ impl Connection {
             tool,
             _guard: guard,
             apis: BTreeMap::new(),
-            max_level: None,
+            is_corelog: false,
             is_established: false,
             expires: None,
             correlation_id: 0,
@@ -261,7 +260,7 @@ impl Connection {
         let response: ApiVersionsResponse<'_> = frame.decode()?;
         check_error(response.error_code, None)?;
         connection.apis = response.api_keys.iter().map(|it| (it.api_key, it.min_version..=it.max_version)).collect();
-        connection.max_level = versions_in(&response).map(|versions| versions.max);
+        connection.is_corelog = versions_in(&response).is_some();
         Ok(connection)
     }
 
@@ -311,25 +310,16 @@ impl Connection {
 
     /// Returns the highest version of `api` within `wanted` that the broker supports.
     ///
-    /// Corelog's own APIs are not advertised, and a broker closes the connection on an unknown key. Support for them is
-    /// therefore derived from the broker's highest `corelog.version`.
+    /// Corelog's own APIs are not advertised, and a broker closes the connection on an unknown key. They are therefore
+    /// sent only to a broker that reports `corelog.version`.
     pub(super) fn negotiate(&self, api: ApiKey, wanted: &RangeInclusive<i16>) -> AdminResult<i16> {
         let unsupported = |reason: &str| {
             Err(AdminError::new(ErrorKind::Unsupported, format!("The broker at {} {reason}", self.address)))
         };
         if !api.is_kafka() {
-            let needed = match api {
-                ApiKey::CorelogRemoteStorage => Version::OLDEST,
-                ApiKey::CorelogSummary => Version::V6,
-                _ => Version::V5,
-            };
-            return match self.max_level {
-                None => unsupported("is not a Corelog broker, and this operation needs Corelog"),
-                Some(level) if level < needed.level() => unsupported(
-                    "runs an older release of Corelog that does not have this operation; upgrade it, or \
-                         raise its corelog.version.max",
-                ),
-                Some(_) => Ok(*wanted.end()),
+            return match self.is_corelog {
+                true => Ok(*wanted.end()),
+                false => unsupported("is not a Corelog broker, and this operation needs Corelog"),
             };
         }
         let offered = self.apis.get(&api.code());

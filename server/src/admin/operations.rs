@@ -15,7 +15,7 @@ use super::clock::Backoff;
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 
 impl AdminError {
-    /// Returns true if the broker does not have the requested API, as with Apache Kafka or an older Corelog.
+    /// Returns true if the broker does not have the requested API, as with Apache Kafka.
     pub(crate) fn is_unknown_api(&self) -> bool {
         self.kind == ErrorKind::Unsupported && self.code.is_none()
     }
@@ -27,7 +27,7 @@ impl AdminClient {
         self.operations_request(&OperationsRequest::List)
     }
 
-    /// Removes the registration of a broker that is down. Unlike an operation, this needs no `corelog.version`.
+    /// Removes the registration of a broker that is down.
     pub(crate) fn unregister_broker(&self, broker_id: i32) -> AdminResult<()> {
         self.change(Target::Any, &UnregisterBrokerRequest { broker_id }, 0..=0, |response| {
             check_error(response.error_code, response.error_message.as_deref())

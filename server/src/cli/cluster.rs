@@ -187,9 +187,9 @@ pub fn metadata(MetadataCommand::ForceStandalone { node, confirm }: MetadataComm
 
 fn upgrade(client: &ClientArgs, to: Option<i16>, dry_run: bool) -> Result<(), String> {
     let admin = client.connect()?;
-    let Versions { finalized, max } = admin.versions(Target::Any)?.ok_or(
-        "The broker does not know the feature corelog.version; restart every node with the new release of Corelog first",
-    )?;
+    let Versions { finalized, max } = admin
+        .versions(Target::Any)?
+        .ok_or("The broker does not know the feature corelog.version, so it is not a Corelog broker")?;
     // This binary may be newer than the broker. The controller then names the nodes that are too old.
     let level = to.unwrap_or(max.max(Version::LATEST.level()));
     admin.finalize_version(level, dry_run)?;

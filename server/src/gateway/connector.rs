@@ -19,7 +19,7 @@ use engine::link::connection::{Channel, Greeting, Preamble};
 use engine::link::frame::{HEADER_BYTES, Header};
 use engine::metadata::features;
 use engine::node::{Message, Origin};
-use engine::version::{Version, VersionOffer};
+use engine::version::VersionOffer;
 
 use crate::admin::connection::{Connection, Connector, Tool, Transport, cannot_connect, connect};
 use crate::admin::{AdminError, AdminResult, ErrorKind};
@@ -126,14 +126,7 @@ impl LocalNode {
         };
         let offer = VersionOffer::new(features::version(&image), node.settings.max_version());
         let opening = Greeting { sender: *sender, offer }.opening(Preamble { to: id, channel: Channel::Gateway });
-        let opening = opening.ok_or_else(|| {
-            let message = format!(
-                "The HTTP API reaches other nodes from corelog.version {} on; run `corelog cluster upgrade`",
-                Version::V6
-            );
-            // Callers take `Unsupported` to mean that the broker has nothing of the requested kind.
-            AdminError::new(ErrorKind::Conflict, message)
-        })?;
+        let opening = opening.expect("every version has this channel");
         let open = || {
             let tls = cluster.trust.client_session(&address)?;
             let mut transport = Transport::new(connect(&address, deadline)?, tls, deadline);

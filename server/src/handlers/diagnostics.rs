@@ -66,3 +66,15 @@ async fn render(broker: &Broker, request: DiagnosticsRequest) -> Result<Vec<u8>,
         .await
         .map_err(|error| ApiError::new(ErrorCode::UnknownServerError, format!("Cannot start a thread: {error}.")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default()
+            .with::<DiagnosticsRequest>("the requests")
+            .check("api-diagnostics");
+    }
+}

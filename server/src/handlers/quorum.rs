@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use engine::controller::voters::{NodeState, QuorumState};
 use engine::controller::{ControllerReply, ControllerRequest};
+use engine::metadata::MetadataImage;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
-use engine::metadata::{MetadataImage, features};
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
@@ -15,7 +15,6 @@ use engine::protocol::messages::describe_quorum::{
 use engine::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use engine::protocol::messages::unregister_controller::{UnregisterControllerRequest, UnregisterControllerResponse};
 use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
-use engine::version::Version;
 
 use super::cluster::{authorize_cluster, submit_change};
 use super::error_fields;
@@ -159,10 +158,6 @@ pub async fn remove_voter(broker: &Rc<Broker>, context: &RequestContext) -> Resu
 pub async fn unregister_controller(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: UnregisterControllerRequest = context.decode()?;
     let result = match authorize_cluster(broker, context, Operation::Alter) {
-        Ok(()) if features::version(&broker.image()) < Version::V4 => Err(ApiError::new(
-            ErrorCode::UnsupportedVersion,
-            "Unregistering a controller needs corelog.version 4. Run `corelog cluster upgrade`.",
-        )),
         Ok(()) => {
             submit_change(broker, context, ControllerRequest::UnregisterController(request.controller_id)).await?
         }

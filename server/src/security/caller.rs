@@ -2,7 +2,7 @@
 //!
 //! The API authenticates its caller, and then names the caller in the first message of each connection. The broker
 //! treats the connection as if that user had logged in from that address on that listener. The message and its reply are
-//! JSON after a length of four bytes, and are part of `corelog.version` 6. The Kafka protocol follows.
+//! JSON after a length of four bytes. The Kafka protocol follows.
 //!
 //! Invariant: a broker reads this message only from its own process and from authenticated nodes of its cluster.
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_messages_of_version_6_never_change() {
+    fn the_bytes_of_the_messages_are_pinned() {
         let caller = Caller { user: Some("ada".into()), peer: ([10, 0, 0, 1], 7).into(), listener: "SSL".into() };
         assert_eq!(encode(&caller), b"\0\0\0\x33{\"user\":\"ada\",\"peer\":\"10.0.0.1:7\",\"listener\":\"SSL\"}");
         assert_eq!(encode(&Admission::Admitted), b"\0\0\0\x0a\"admitted\"");

@@ -222,4 +222,12 @@ mod tests {
         assert_eq!([0.01, 0.5, 1.0].map(|share| now.since(&earlier).quantile_us(share)), [10, 20, 20].map(Some));
         assert_eq!(now.since(&now).quantile_us(0.99), None);
     }
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default()
+            .with::<NodeStatsRequest>("the request")
+            .with::<NodeStats>("the response")
+            .check("api-node-stats");
+    }
 }

@@ -276,3 +276,23 @@ pub(crate) struct Event {
     pub is_warning: bool,
     pub message: String,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default()
+            .with::<SummaryRequest>("the requests")
+            .with::<Totals>("the response to totals")
+            .with::<TopicPage>("the response to topics")
+            .with::<BTreeMap<String, TopicUsage>>("the response to topic_usage")
+            .with::<NodeUsage>("the response to usage")
+            .with::<Vec<TrafficPoint>>("the response to traffic")
+            .with::<Vec<LaggingGroup>>("the response to lagging_groups")
+            .with::<Vec<LagPoint>>("the response to lag_history")
+            .with::<Vec<Event>>("the response to events")
+            .check("api-summary");
+    }
+}

@@ -120,15 +120,15 @@ fn a_move_changes_neither_the_replica_count_nor_the_health_of_a_topic() {
 #[test]
 fn a_dead_node_of_an_old_release_does_not_block_the_upgrade() {
     let mut cluster = Cluster::new(95, &[0]);
-    (0..3).for_each(|number| cluster.start(number, &["--set", "corelog.version.max=4"]));
+    (0..3).for_each(|number| cluster.start(number, &[]));
     (0..3).for_each(|number| cluster.await_ready(number));
     cluster.create_topic(&[0, 2]);
     (0..3).for_each(|number| cluster.kill(number));
-    (0..2).for_each(|number| cluster.restart(number));
+    (0..2).for_each(|number| cluster.start(number, &crate::operations::NEXT_BUILD));
+    (0..2).for_each(|number| cluster.await_ready(number));
     let cli = cluster.cli(0);
     let remedy = "corelog node unregister 2";
     await_some("the remedy", || cli.run("cluster upgrade").stderr.contains(remedy).then_some(()));
-    cli.fails("node decommission 2 --yes", 1, "corelog node unregister");
     cli.fails("node unregister 2", 2, "--yes");
     for words in ["node unregister 2 --yes", "cluster upgrade", "node decommission 2 --yes"] {
         await_some(words, || (cli.run(words).status == 0).then_some(()));

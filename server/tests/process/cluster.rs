@@ -63,7 +63,7 @@ impl Cluster {
         cluster
     }
 
-    fn address(&self, number: u8, port: u16) -> SocketAddr {
+    pub(crate) fn address(&self, number: u8, port: u16) -> SocketAddr {
         let process = std::process::id() as u16 % 2_000;
         SocketAddr::from(([127, 77, self.name, number + 1], port + 2 * process))
     }

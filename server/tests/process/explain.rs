@@ -356,13 +356,6 @@ fn adding_replicas_up_to_the_min_isr_is_no_outage() {
 }
 
 #[test]
-fn a_cluster_that_has_no_operations_yet_is_healthy() {
-    let folder = Folder::new("explain-old-version");
-    let broker = single_broker(&folder, &[["--set", "corelog.version.max=4"]]);
-    assert!(Cli::new(broker.address).ok("explain").starts_with("The cluster is healthy"));
-}
-
-#[test]
 fn voters_fail() {
     let mut cluster = Cluster::of_three(112, &[0, 1, 2]);
     let cli = &cluster.cli(0);

@@ -2,6 +2,8 @@
 //! command, disk replacement and rolling upgrades.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use engine::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
@@ -16,6 +18,8 @@ use crate::metrics::{get, http_address};
 const IN_SYNC: &str = "/ready?in-sync=1";
 const AUTOMATIC: [&str; 2] = ["--set", "controller.auto.replace.disk=true"];
 const OLD_BUILD: [&str; 2] = ["--set", "corelog.version.max=1"];
+/// Makes a test build support [`Version::NEXT`].
+pub(crate) const NEXT_BUILD: [&str; 2] = ["--set", "corelog.version.max=2"];
 
 impl Cluster {
     fn of_three_with(name: u8, replicas: &[i32], flags: impl Fn(&Cluster, u8) -> Vec<String>) -> Cluster {
@@ -232,18 +236,18 @@ fn a_cluster_is_upgraded_only_when_every_node_supports_the_version() {
         cluster.start(number, flags);
         cluster.await_in_sync(number);
     };
-    (0..2).for_each(|number| roll(&mut cluster, number, &[]));
+    (0..2).for_each(|number| roll(&mut cluster, number, &NEXT_BUILD));
     let error = cluster.cluster_command(0, &["upgrade"]).expect_err("node 2 is too old");
     assert!(error.contains("node 2 supports levels up to 1"), "{error}");
     roll(&mut cluster, 1, &OLD_BUILD);
-    (1..3).for_each(|number| roll(&mut cluster, number, &[]));
+    (1..3).for_each(|number| roll(&mut cluster, number, &NEXT_BUILD));
     await_some("a successful dry run", || cluster.cluster_command(0, &["upgrade", "--dry-run"]).ok());
     assert_eq!(cluster.await_status(0, "a status", |_| true)["version"], 1);
 
     // Node 2 misses the upgrade, so only its peers can tell it. Node 1 finds the upgrade in its own log as well.
     cluster.stop(2);
-    let output = cluster.cluster_command(0, &["upgrade"]).expect("all nodes have reported the latest version");
-    assert!(output.contains(&format!("from corelog.version 1 to {}", Version::LATEST)), "{output}");
+    let output = cluster.cluster_command(0, &["upgrade"]).expect("all nodes have reported the next version");
+    assert!(output.contains(&format!("from corelog.version 1 to {}", Version::NEXT)), "{output}");
     let error = cluster.cluster_command(0, &["upgrade", "--to", "1"]).expect_err("a downgrade");
     assert!(error.contains("cannot be downgraded"), "{error}");
     cluster.stop(1);
@@ -252,22 +256,37 @@ fn a_cluster_is_upgraded_only_when_every_node_supports_the_version() {
         cluster.await_exit(number);
         cluster.await_log(number, "this node is too old for its cluster");
     }
-    (1..3).for_each(|number| cluster.restart(number));
+    (1..3).for_each(|number| cluster.start(number, &NEXT_BUILD));
+    (1..3).for_each(|number| cluster.await_ready(number));
     assert_eq!(cluster.values(0), ["first"]);
 }
 
 #[test]
 fn a_single_node_can_be_rolled_back_until_it_is_upgraded() {
     let mut cluster = Cluster::new(58, &[]);
-    for flags in [&OLD_BUILD[..], &[], &OLD_BUILD] {
+    for flags in [&OLD_BUILD, &NEXT_BUILD, &OLD_BUILD] {
         cluster.start(0, flags);
         cluster.await_in_sync(0);
         cluster.stop(0);
     }
-    cluster.restart(0);
-    cluster.cluster_command(0, &["upgrade"]).expect("the node supports the latest version");
+    cluster.start(0, &NEXT_BUILD);
+    cluster.await_ready(0);
+    cluster.cluster_command(0, &["upgrade"]).expect("the node supports the next version");
     cluster.stop(0);
     cluster.start(0, &OLD_BUILD);
     cluster.await_exit(0);
     cluster.await_log(0, "this node is too old for its cluster");
+}
+
+#[test]
+fn a_node_with_other_formats_is_refused_and_told_so() {
+    let mut cluster = Cluster::new(178, &[0]);
+    cluster.restart(0);
+    let keep_alive = include_bytes!("../../../engine/tests/fixtures/other-format/keep-alive");
+    let mut socket = TcpStream::connect(cluster.address(0, 14_001)).expect("the node is listening");
+    socket.write_all(keep_alive).expect("the connection is open");
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).expect("the node closes the connection");
+    assert_eq!(response.len(), keep_alive.len(), "the response is one keep-alive");
+    cluster.await_log(0, "install the same build on every node");
 }

@@ -149,7 +149,7 @@ fn a_plaintext_controller_listener_starts_with_a_warning_and_serves_no_unknown_g
     let broker =
         start(&folder, &format!("--config server.properties {}", WITH_ACLS.join(" "))).expect("the broker starts");
     let open = |sender, channel| {
-        let greeting = Greeting { sender, offer: VersionOffer::new(Version::V6, Version::V6) };
+        let greeting = Greeting { sender, offer: VersionOffer::new(Version::LATEST, Version::LATEST) };
         let mut socket = TcpStream::connect(port).expect("the node is listening");
         let opening = greeting.opening(Preamble { to: 1, channel }).expect("the version has the channel");
         socket.write_all(&opening.concat()).expect("the connection is open");

@@ -233,3 +233,19 @@ pub struct NodeLoad {
     /// The free space in the node's data directories. `None` if the node has not reported it.
     pub free_bytes: Option<u64>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        crate::link::golden::JsonSamples::default()
+            .with::<OperationsRequest>("the requests")
+            .with::<Plan>("the response to plan")
+            .with::<Started>("the response to start")
+            .with::<OperationList>("the response to list")
+            .with::<BalanceReport>("the response to balance")
+            .check("api-operations");
+    }
+}

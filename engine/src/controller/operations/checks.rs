@@ -2,10 +2,9 @@
 
 use super::api::MAX_TOPICS;
 use crate::controller::request::truncate_name;
+use crate::metadata::MetadataImage;
 use crate::metadata::operations::{Goal, Operation};
-use crate::metadata::{MetadataImage, features};
 use crate::protocol::{ApiError, ErrorCode};
-use crate::version::Version;
 
 pub(super) fn invalid(reason: String) -> ApiError {
     ApiError::new(ErrorCode::InvalidRequest, reason)
@@ -31,19 +30,6 @@ pub(crate) fn unknown_node(image: &MetadataImage, node: i32) -> ApiError {
 pub(crate) fn not_running(id: u64) -> ApiError {
     let reason = format!("Operation {id} is not running. `corelog cluster moves` lists the operations.");
     ApiError::new(ErrorCode::NoReassignmentInProgress, reason)
-}
-
-/// Checks that every node can read the records and messages of operations.
-pub(crate) fn check_version(image: &MetadataImage) -> Result<(), ApiError> {
-    let (version, needed) = (features::version(image), Version::V5);
-    if version >= needed {
-        return Ok(());
-    }
-    let reason = format!(
-        "This command needs corelog.version {needed}, but the cluster is at {version}. Upgrade every node, then run \
-         `corelog cluster upgrade`. If a node is permanently gone, first run `corelog node unregister` for it."
-    );
-    Err(ApiError::new(ErrorCode::UnsupportedVersion, reason))
 }
 
 /// Checks that an operation with `goal` may start. The running operation with the same goal is no conflict, and neither

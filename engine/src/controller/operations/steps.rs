@@ -111,7 +111,6 @@ impl Step {
 /// Adds the records of `step` to `context`. Adds none if it fails.
 pub(in crate::controller) async fn apply(context: &mut Context<'_>, step: &Step) -> Result<(), ApiError> {
     let image = context.image;
-    checks::check_version(image)?;
     match step {
         Step::Start { goal, cause, throttle, queued, now_ms } => {
             // An operator's rebalance replaces an automatic one.

@@ -1,4 +1,4 @@
-//! Precedence of `min.insync.replicas`, its effect on the ELR, and the upgrade of older clusters.
+//! Precedence of `min.insync.replicas`, and its effect on the ELR.
 
 use super::*;
 use crate::log::PartitionId;
@@ -8,14 +8,10 @@ use crate::metadata::partitions::IsrChange;
 const DIRECTORY: Uuid = Uuid([1; 16]);
 
 impl Cluster {
-    /// Brokers 1 to 3 and the dedicated controller 4, all voters. `legacy` is the cluster-level value written by an
-    /// older build's bootstrap.
-    fn of_four(legacy: Option<&str>) -> Cluster {
+    /// Brokers 1 to 3 and the dedicated controller 4, all voters.
+    fn of_four() -> Cluster {
         let mut cluster = Cluster::new(&[]);
         let mut records = cluster.controller.bootstrap_records(|| Uuid([77; 16]), None);
-        if let Some(value) = legacy {
-            records[1] = MetadataRecord::BrokerConfig { broker: None, name: MIN.into(), value: Some(value.into()) };
-        }
         let voter = |id: i32| Some(Voter { directory_id: DIRECTORY, address: format!("n{id}:1") });
         records.extend((1..=4).map(|id| MetadataRecord::Voter { id, voter: voter(id) }));
         records.extend((2..=3).map(|id| MetadataRecord::RegisterBroker(Broker { id, shards: 1, ..Broker::default() })));
@@ -58,7 +54,7 @@ impl Cluster {
 
 #[test]
 fn the_default_is_not_an_override_and_survives_alter_configs() {
-    let mut cluster = Cluster::of_four(None);
+    let mut cluster = Cluster::of_four();
     let topic = NewTopic { replication_factor: 3, ..with_config("cleanup.policy", "compact") };
     let created = cluster.create_one(topic).unwrap().configs;
     let reported = Vec::from_iter(created.iter().map(|entry| (entry.value.as_deref(), entry.source)));
@@ -72,7 +68,7 @@ fn the_default_is_not_an_override_and_survives_alter_configs() {
 
 #[test]
 fn the_default_rises_when_a_reassignment_to_three_replicas_completes() {
-    let mut cluster = Cluster::of_four(None);
+    let mut cluster = Cluster::of_four();
     cluster.create_on("t", &[1]);
     cluster.create_on("__consumer_offsets", &[1]);
     let reassignments =
@@ -89,7 +85,7 @@ fn the_default_rises_when_a_reassignment_to_three_replicas_completes() {
 
 #[test]
 fn each_level_overrides_the_levels_below_it() {
-    let mut cluster = Cluster::of_four(None);
+    let mut cluster = Cluster::of_four();
     cluster.create_on("t", &[1, 2, 3]);
     cluster.create_on("__transaction_state", &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.start_node(id, &[(MIN, 1), ("transaction.state.log.min.isr", 3)]));
@@ -109,7 +105,7 @@ fn each_level_overrides_the_levels_below_it() {
 
 #[test]
 fn one_broker_cannot_lower_the_minimum_of_the_cluster() {
-    let mut cluster = Cluster::of_four(None);
+    let mut cluster = Cluster::of_four();
     cluster.create_on("t", &[1, 2, 3]);
     cluster.create_on("__transaction_state", &[1, 2, 3]);
     for (id, expected) in [(1, 2), (2, 2), (3, 1)] {
@@ -130,7 +126,7 @@ fn lowering_the_minimum_clears_the_elr_in_the_same_entry() {
         |cluster| cluster.alter(broker(""), &[(MIN, SET, Some("2"))]).unwrap(),
     ];
     for lower in changes {
-        let mut cluster = Cluster::of_four(None);
+        let mut cluster = Cluster::of_four();
         cluster.start_node(4, &[(MIN, 3)]);
         cluster.create_on("t", &[1, 2, 3]);
         cluster.set_isr("t", &[1, 2]);
@@ -139,28 +135,4 @@ fn lowering_the_minimum_clears_the_elr_in_the_same_entry() {
         assert_eq!(cluster.min_isr("t").0, 2);
         assert!(cluster.topic("t").partitions[0].elr.is_empty());
     }
-}
-
-#[test]
-fn the_old_bootstrap_value_is_removed_once_all_nodes_are_upgraded() {
-    let mut cluster = Cluster::of_four(Some("1"));
-    (1..=3).for_each(|id| cluster.start_node(id, &[(MIN, 3)]));
-    cluster.create_on("old", &[1, 2, 3]);
-    cluster.start_node(4, &[]);
-    cluster.create_on("new", &[1, 2, 3]);
-    assert_eq!(cluster.min_isr("old"), (2, Source::DynamicTopic));
-    assert_eq!(cluster.min_isr("new"), (3, Source::StaticBroker));
-    cluster.alter(broker(""), &[(MIN, SET, Some("1"))]).unwrap();
-    cluster.start_node(4, &[(MIN, 3)]);
-    assert_eq!(cluster.min_isr("new"), (1, Source::DynamicDefaultBroker), "an operator's 1 stays");
-}
-
-#[test]
-fn the_upgrade_lowers_no_minimum() {
-    let mut cluster = Cluster::of_four(Some("3"));
-    cluster.create_on("t", &[1, 2, 3]);
-    cluster.create_on("__transaction_state", &[1, 2, 3]);
-    (1..=4).for_each(|id| cluster.start_node(id, &[(MIN, 1), ("transaction.state.log.min.isr", 1)]));
-    assert_eq!(cluster.min_isr("t"), (3, Source::DynamicDefaultBroker));
-    assert_eq!(cluster.min_isr("__transaction_state"), (3, Source::DynamicTopic));
 }

@@ -15,7 +15,6 @@ use crate::controller::operations::{MAX_MOVES, View};
 use crate::io::Instant;
 use crate::log::PartitionId;
 use crate::metadata::brokers::FenceReason;
-use crate::metadata::features::CORELOG_VERSION;
 use crate::metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
 use crate::metadata::partitions::IsrChange;
 
@@ -554,14 +553,4 @@ fn the_history_is_bounded_and_keeps_running_operations() {
     }
     assert_eq!(it.finish(first).state, OperationState::Done);
     assert_eq!(it.image().operations.all.len(), MAX_FINISHED);
-}
-
-#[test]
-fn an_older_version_gets_no_new_records() {
-    let mut it = Fixture::new(2, 1, 1);
-    it.apply(MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: 4 });
-    let start = Step::Start { goal: Goal::Rebalance, cause: None, throttle: 0, queued: Work::default(), now_ms: 0 };
-    assert_refused(it.step(start), ErrorCode::UnsupportedVersion, "corelog cluster upgrade");
-    it.reassign(0, Some(vec![1, 2])).unwrap();
-    assert!(it.image().operations.pinned.is_empty());
 }

@@ -45,7 +45,7 @@ use crate::protocol::{DecodeError, Decoder, ErrorCode, Message, Str};
 
 /// The protocol type of consumers, the only type whose member metadata the coordinator parses.
 pub(crate) const CONSUMER: &str = "consumer";
-/// The `GroupMetadataValue` version to write. It has no tagged fields, so older brokers can read it.
+/// The `GroupMetadataValue` version to write. It has no tagged fields.
 const VALUE_VERSION: i16 = 3;
 /// First JoinGroup version in which a new member gets MEMBER_ID_REQUIRED and must rejoin with its new id.
 pub(super) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;

@@ -37,7 +37,6 @@ use crate::protocol::messages::consumer_group_heartbeat::{
 };
 use crate::protocol::{ErrorCode, Uuid};
 use crate::stats::limits::Limit;
-use crate::version::Version;
 use records::{Change, ConsumerChange};
 use regexes::{RegexEntry, ResolvedRegex, check_regex};
 
@@ -226,7 +225,7 @@ impl ConsumerGroup {
     }
 
     /// Changes a member's current assignment from `before` to `next`. The assignment epochs are derived from `before`,
-    /// if the cluster's version and the record size limit allow storing them.
+    /// if the record size limit allows storing them.
     fn change_assignment(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
@@ -237,7 +236,7 @@ impl ConsumerGroup {
         // The epochs double the size of the partition lists.
         let lists_bytes = 2 * (assignment_bytes(&next.assigned) + assignment_bytes(&next.revoking));
         let fits = lists_bytes + self.id.len() + id.len() + MEMBER_RECORD_OVERHEAD_BYTES <= cx.context.max_record_bytes;
-        let next = match cx.context.version >= Version::V4 && fits {
+        let next = match fits {
             true => before.followed_by(next),
             false => CurrentAssignment { assignment_epochs: AssignmentEpochs::new(), ..next },
         };

@@ -19,15 +19,13 @@ struct Harness {
     start: i64,
     now_ms: u64,
     memory_left: usize,
-    version: Version,
 }
 
 impl Harness {
     fn new(updates_per_snapshot: u32) -> Harness {
         let machine = ShareCoordinator::new(ShareConfig { updates_per_snapshot, ..ShareConfig::default() });
         let (log, memory_left) = (Vec::new(), usize::MAX);
-        let mut harness =
-            Harness { machine, topics: topics(), log, start: 0, now_ms: 1000, memory_left, version: Version::LATEST };
+        let mut harness = Harness { machine, topics: topics(), log, start: 0, now_ms: 1000, memory_left };
         harness.step(|machine, context| {
             machine.on_loaded(context);
             Step::default()
@@ -42,7 +40,6 @@ impl Harness {
             now_ms,
             wall_clock_ms,
             clock_is_suspect: false,
-            version: self.version,
             topics: &self.topics,
             has_space: true,
             max_record_bytes: 1 << 20,
@@ -194,24 +191,14 @@ fn reordered_writes_keep_the_latest_number_of_completed_records() {
 }
 
 #[test]
-fn completed_records_are_stored_only_from_version_4() {
+fn completed_records_are_stored_in_a_tagged_field() {
     let mut harness = Harness::new(2);
-    harness.version = Version::V3;
     assert_eq!(harness.initialize(1, 5), Ok(()));
-    assert_eq!(harness.report(5, 8), None);
-    let values = |harness: &Harness| -> Vec<String> {
-        let values = harness.log.iter().filter_map(|record| record.value.as_ref());
-        values.map(|value| value.iter().map(|byte| format!("{byte:02x}")).collect()).collect()
-    };
-    // Each value ends with an empty list of batches (01) and no tagged fields (00).
-    let snapshot = "0000 00000000 00000001 00000000 0000000000000005 00000000000003e8 00000000000003e8 01 00";
-    let update = "0000 00000000 00000000 0000000000000005 01 00";
-    assert_eq!(values(&harness), [snapshot, update].map(|hex| hex.replace(' ', "")));
-
-    (harness.version, harness.machine) = (Version::V4, harness.restarted());
     assert_eq!(harness.report(5, 8), Some(8));
-    let update = "0000 00000000 00000000 0000000000000005 01 01 00 04 00000008";
-    assert_eq!(values(&harness)[2], update.replace(' ', ""));
+    let value = harness.log.last().and_then(|record| record.value.as_ref()).expect("the update has a value");
+    let value: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
+    // The value ends with an empty list of batches (01), and one tagged field (01 00 04).
+    assert_eq!(value, "0000 00000000 00000000 0000000000000005 01 01 00 04 00000008".replace(' ', ""));
 }
 
 #[test]
@@ -390,7 +377,7 @@ fn invalid_ranges_are_rejected_and_skipped_on_replay() {
     assert_eq!(harness.write(1, 0, i64::MAX - 1, i64::MAX - 1), Ok(()));
     let read = harness.read(1).expect("the state is readable");
     assert_eq!(read.batches.len(), 1);
-    // A log written by an earlier version may contain invalid ranges.
+    // Replay must not trust the ranges in the log.
     let beyond = read_share_group_state::StateBatch { last_offset: i64::MAX, ..read.batches[0].clone() };
     assert_eq!(crate::sharing::partition::SharePartition::load(1, 0, &[beyond]).next_fetch_offset(), 0);
     let batch = |last| Batch { first: 5, last, state: 2, deliveries: 1 };

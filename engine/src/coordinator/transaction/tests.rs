@@ -47,7 +47,6 @@ impl World {
                 now_ms: self.now_ms,
                 wall_clock_ms,
                 clock_is_suspect: false,
-                version: crate::version::Version::LATEST,
                 topics: &topics,
                 has_space: self.has_space,
                 max_record_bytes: 1 << 14,

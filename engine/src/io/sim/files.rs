@@ -170,13 +170,6 @@ impl SimFile {
         Ok(self.io.sim.disks.borrow()[self.io.node].len(self.file.inode))
     }
 
-    /// Returns the file's modification time in Unix milliseconds; see [`crate::io::File::modified_s`]. The simulated
-    /// disk stores no timestamps, so this returns the current time.
-    pub(crate) async fn modified_ms(&self) -> io::Result<i64> {
-        self.io.check_alive().await;
-        Ok(self.io.wall_clock_ms())
-    }
-
     /// Returns false if the file has been unlinked; see [`crate::io::File::is_linked`].
     pub(crate) fn is_linked(&self) -> bool {
         self.io.sim.disks.borrow()[self.io.node].is_linked(self.file.inode)

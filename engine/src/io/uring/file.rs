@@ -122,12 +122,6 @@ impl UringFile {
         Ok(self.file.metadata()?.len())
     }
 
-    /// Returns the file's modification time in Unix milliseconds; see [`crate::io::File::modified_s`].
-    pub(crate) async fn modified_ms(&self) -> io::Result<i64> {
-        let metadata = self.file.metadata()?;
-        Ok(metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000))
-    }
-
     /// Returns false if the file has been unlinked; see [`crate::io::File::is_linked`].
     pub(crate) fn is_linked(&self) -> bool {
         self.file.metadata().map_or(true, |metadata| metadata.nlink() > 0)

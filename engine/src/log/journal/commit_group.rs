@@ -18,26 +18,17 @@ use crate::log::PartitionId;
 use crate::protocol::Uuid;
 use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
 use crate::record::crc::{self, concatenated};
+use crate::version::FORMAT;
 
 /// Magic number at the start of each journal write: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");
-/// The current version of the journal's on-disk format.
-///
-/// - Version 2 added the receive time to each entry. It dropped the leader epoch, which the record batches already
-///   carry.
-/// - Version 3 added to each entry the number of times that its partition had been truncated.
-const VERSION: u16 = 3;
-/// The oldest journal format version that this build can read.
-const OLDEST_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 80;
 const CRC_FROM: usize = 12;
-/// Encoded size of an entry in the current format, without its payload.
+/// Encoded size of an entry, without its payload.
 pub(in crate::log) const ENTRY_BYTES: usize = 61;
 /// Magic number of a journal file header: the bytes "CLJF" on disk.
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"CLJF");
-const FILE_HEADER_BYTES: usize = 64;
-/// Encoded size of a [`FileSpan`], including its checksum.
-const FILE_SPAN_BYTES: usize = 13;
+const FILE_HEADER_BYTES: usize = 73;
 
 /// Byte position of the first commit group in a journal file. A commit group is a set of entries written together. The
 /// two blocks before this position each hold a copy of the file header.
@@ -103,11 +94,6 @@ pub struct Entry {
     pub crc: u32,
 }
 
-/// Returns the encoded size of an entry in format `version`.
-const fn entry_bytes(version: u16) -> usize {
-    if version > 2 { ENTRY_BYTES } else { ENTRY_BYTES - size_of::<u32>() }
-}
-
 impl Entry {
     fn encode(&self, out: &mut impl BufMut) {
         out.put_u8(self.kind as u8);
@@ -122,8 +108,8 @@ impl Entry {
         out.put_u32_le(self.crc);
     }
 
-    fn decode(bytes: &mut &[u8], version: u16) -> Option<Entry> {
-        if bytes.len() < entry_bytes(version) {
+    fn decode(bytes: &mut &[u8]) -> Option<Entry> {
+        if bytes.len() < ENTRY_BYTES {
             return None;
         }
         let kind = match bytes.get_u8() {
@@ -142,8 +128,8 @@ impl Entry {
             owner_epoch: bytes.get_u64_le(),
             base_offset: bytes.get_i64_le(),
             end_offset: bytes.get_i64_le(),
-            received_s: Some(bytes.get_u32_le()).filter(|_| version > 1).unwrap_or(0),
-            truncations: if version > 2 { bytes.get_u32_le() } else { 0 },
+            received_s: bytes.get_u32_le(),
+            truncations: bytes.get_u32_le(),
             length: bytes.get_u32_le(),
             crc: bytes.get_u32_le(),
         })
@@ -312,7 +298,7 @@ fn write_header(
     previous: usize,
 ) {
     header.put_u32_le(MAGIC);
-    header.put_u16_le(VERSION);
+    header.put_u16_le(FORMAT);
     header.put_u16_le(0);
     header.put_u32_le(0);
     header.put_u32_le(total as u32);
@@ -404,8 +390,7 @@ impl CommitGroup {
             return Err(CommitGroupError::Corrupt);
         }
         let mut rest = &bytes[directory..total];
-        let mut take =
-            |count: u32| (0..count).map(|_| Entry::decode(&mut rest, header.version)).collect::<Option<Vec<_>>>();
+        let mut take = |count: u32| (0..count).map(|_| Entry::decode(&mut rest)).collect::<Option<Vec<_>>>();
         let entries = take(header.entries).ok_or(CommitGroupError::Corrupt)?;
         let previous = take(header.previous).ok_or(CommitGroupError::Corrupt)?;
         if entries.iter().map(|entry| entry.length as u64).sum::<u64>() != u64::from(header.payload) {
@@ -458,7 +443,6 @@ impl CommitGroup {
 }
 
 struct Header {
-    version: u16,
     crc: u32,
     total: u32,
     payload: u32,
@@ -470,15 +454,11 @@ struct Header {
 impl Header {
     fn directory_end(&self) -> usize {
         let entries = self.entries as usize + self.previous as usize;
-        HEADER_BYTES + self.payload as usize + entry_bytes(self.version) * entries
+        HEADER_BYTES + self.payload as usize + ENTRY_BYTES * entries
     }
 
     fn parse(mut bytes: &[u8]) -> Option<Header> {
-        if bytes.len() < HEADER_BYTES || bytes.get_u32_le() != MAGIC {
-            return None;
-        }
-        let version = bytes.get_u16_le();
-        if !(OLDEST_VERSION..=VERSION).contains(&version) {
+        if bytes.len() < HEADER_BYTES || bytes.get_u32_le() != MAGIC || bytes.get_u16_le() != FORMAT {
             return None;
         }
         let _flags = bytes.get_u16_le();
@@ -492,7 +472,7 @@ impl Header {
         let (payload, entries, previous) = (bytes.get_u32_le(), bytes.get_u32_le(), bytes.get_u32_le());
         let fits = (HEADER_BYTES as u64 + u64::from(payload)) <= u64::from(total) && total as usize >= HEADER_BYTES;
         let is_possible = fits && is_plausible_count(sequence) && is_plausible_count(lineage.file_sequence);
-        is_possible.then_some(Header { version, crc, total, payload, entries, previous, position })
+        is_possible.then_some(Header { crc, total, payload, entries, previous, position })
     }
 }
 
@@ -510,15 +490,12 @@ pub(crate) struct FileHeader {
     pub last_crc: u32,
     /// The sequence number up to which all journal writes were durable when this file came into use.
     pub synced_up_to: u64,
-    /// This journal file's expected length, and whether another file follows it. Zero and false if the header on disk
-    /// omits these fields.
+    /// This journal file's expected length, and whether another file follows it.
     pub span: FileSpan,
 }
 
 /// A journal file's length, and whether another file follows it. With these, recovery detects that the last file was
 /// shortened or is missing.
-///
-/// The fields are stored after the file header's checksum and have their own checksum, so older builds ignore them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FileSpan {
     /// The file's length, in bytes.
@@ -552,7 +529,7 @@ impl FileHeader {
     fn encode_copy(&self) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK);
         block.put_u32_le(FILE_MAGIC);
-        block.put_u16_le(VERSION);
+        block.put_u16_le(FORMAT);
         block.put_u16_le(0);
         block.put_slice(&self.lineage.journal);
         block.put_u64_le(self.lineage.file_sequence);
@@ -560,11 +537,9 @@ impl FileHeader {
         block.put_u64_le(self.last_sequence);
         block.put_u32_le(self.last_crc);
         block.put_u64_le(self.synced_up_to);
-        let crc = crc::of(&block);
-        block.put_u32_le(crc);
         block.put_u64_le(self.span.bytes);
         block.put_u8(u8::from(self.span.has_next_file));
-        block.put_u32_le(crc::extended(crc, &block[FILE_HEADER_BYTES..]));
+        block.put_u32_le(crc::of(&block));
         block.resize(BLOCK, 0);
         block
     }
@@ -573,18 +548,13 @@ impl FileHeader {
     pub(crate) fn parse(bytes: &[u8]) -> Option<FileHeader> {
         let mut copies = bytes.chunks(BLOCK).take(2).filter_map(FileHeader::parse_copy);
         let first = copies.next()?;
-        let has_span = |second: &FileHeader| second.lineage == first.lineage && second.span != FileSpan::default();
-        Some(copies.next().filter(has_span).unwrap_or(first))
+        Some(copies.next().filter(|second| second.lineage == first.lineage).unwrap_or(first))
     }
 
     fn parse_copy(block: &[u8]) -> Option<FileHeader> {
         let checked = block.get(..FILE_HEADER_BYTES)?;
         let (mut body, mut crc) = checked.split_at(FILE_HEADER_BYTES - 4);
-        let crc = crc.get_u32_le();
-        if crc::of(body) != crc || body.get_u32_le() != FILE_MAGIC {
-            return None;
-        }
-        if !(OLDEST_VERSION..=VERSION).contains(&body.get_u16_le()) {
+        if crc::of(body) != crc.get_u32_le() || body.get_u32_le() != FILE_MAGIC || body.get_u16_le() != FORMAT {
             return None;
         }
         let _flags = body.get_u16_le();
@@ -596,19 +566,9 @@ impl FileHeader {
             last_sequence: body.get_u64_le(),
             last_crc: body.get_u32_le(),
             synced_up_to: body.get_u64_le(),
-            span: FileSpan::parse(&block[FILE_HEADER_BYTES..], crc).unwrap_or_default(),
+            span: FileSpan { bytes: body.get_u64_le(), has_next_file: body.get_u8() != 0 },
         };
         (is_plausible_count(header.last_sequence) && is_plausible_count(lineage.file_sequence)).then_some(header)
-    }
-}
-
-impl FileSpan {
-    /// Parses the part of a journal file header that holds the file's length and whether another file follows. Returns
-    /// `None` if that part is missing or fails its own CRC, which is seeded with `header_crc`.
-    fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
-        let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
-        let is_intact = crc::extended(header_crc, body) == crc.get_u32_le();
-        is_intact.then(|| FileSpan { bytes: body.get_u64_le(), has_next_file: body.get_u8() != 0 })
     }
 }
 
@@ -660,7 +620,7 @@ mod tests {
         for bit in 0..used * 8 {
             let mut bytes = whole.bytes.to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            // The flags are not interpreted, and lie outside of the checksum like magic and version.
+            // The flags are not interpreted, and lie outside of the checksum like the magic and format numbers.
             if (6..8).contains(&(bit / 8)) {
                 continue;
             }

@@ -14,12 +14,10 @@
 //! Invariant: only durable records are deleted. This module deletes nothing itself; the caller writes the new start
 //! offset to the journal.
 
-use std::io;
 use std::ops::Range;
 
-use crate::io::{Io, OpenMode};
+use crate::log::partition::Log;
 use crate::log::partition::config::Retention;
-use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::segment::Segment;
 use crate::record::batch::batches;
 
@@ -128,7 +126,7 @@ impl Log {
         let (mut left, mut start, mut newest_ms) = (self.size_bytes(), self.log_start_offset(), 0);
         for segment in self.segments().iter() {
             let received_ms = match segment.received_s {
-                // The receive time is unknown; see [`backfill_receive_times`].
+                // The receive time is unknown.
                 0 => i64::MAX,
                 received_s => i64::from(received_s) * 1000,
             };
@@ -221,37 +219,6 @@ impl Log {
     pub(crate) fn correct_receive_times(&mut self, since_s: u32, by_s: u32) {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }
-
-    fn segments_without_receive_time(&self) -> Vec<Segment> {
-        self.segments().iter().copied().filter(|segment| segment.received_s == 0 && segment.size > 0).collect()
-    }
-}
-
-/// Gives each segment that has no receive time the modification time of its file. The receive time is when the
-/// segment's newest batch reached the broker. Retention needs it, but older checkpoint formats did not store it.
-///
-/// All segments are updated together after the last `await`, so that the caller can schedule a checkpoint right after
-/// the change.
-///
-/// # Errors
-/// If a file's modification time cannot be read.
-pub(crate) async fn backfill_receive_times(io: &Io, log: &SharedLog) -> io::Result<()> {
-    let segments_without_receive_time = log.borrow().segments_without_receive_time();
-    if segments_without_receive_time.is_empty() {
-        return Ok(());
-    }
-    directory::check_ownership(io, log).await?;
-    let dir = log.borrow().dir().to_owned();
-    let (mut ages, mut result) = (Vec::new(), Ok(()));
-    for segment in segments_without_receive_time {
-        let modified = async { io.open(&segment.log_path(&dir), OpenMode::Read).await?.modified_s().await };
-        match modified.await {
-            Ok(received_s) => ages.push((segment.base_offset, received_s)),
-            Err(error) => result = Err(error),
-        }
-    }
-    ages.into_iter().for_each(|(base_offset, received_s)| log.borrow_mut().note_age(base_offset, received_s));
-    result
 }
 
 #[cfg(test)]

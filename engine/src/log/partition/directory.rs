@@ -47,7 +47,7 @@ pub(super) enum DirOwnership {
 pub(crate) struct PartitionMetadataFile {
     /// The topic that owns the directory; `None` if the line is missing or invalid.
     pub topic_id: Option<Uuid>,
-    /// The partition index; `None` if the line is missing or invalid. Kafka and older builds do not write it.
+    /// The partition index; `None` if the line is missing or invalid. Kafka does not write it.
     pub partition: Option<i32>,
     /// How many times the log had been moved between log directories when this one was created. Of two directories of
     /// the same log, the newer has the higher count.

@@ -852,15 +852,6 @@ impl Log {
         self.tail.map_receive_times(change);
     }
 
-    /// Sets the time from which retention measures the age of the segment at `base_offset`. `received_s` is when the
-    /// broker received its data, in seconds.
-    ///
-    /// Used for segments restored from an older checkpoint format, which did not store this time.
-    pub(in crate::log) fn note_age(&mut self, base_offset: i64, received_s: u32) {
-        self.segments.set_receive_time(base_offset, received_s);
-        self.dirty = true;
-    }
-
     /// Returns true if the topic's `cleanup.policy` includes `compact`.
     pub(crate) fn is_compacted(&self) -> bool {
         self.config.compaction.is_some()

@@ -160,14 +160,6 @@ impl Segments {
         is_changed
     }
 
-    /// Records that the segment at `base_offset` received a batch at `received_s`, unless it already has a later time.
-    /// Retention measures the segment's age from this time.
-    pub(super) fn set_receive_time(&mut self, base_offset: i64, received_s: u32) {
-        let active = self.active.iter_mut().map(|active| &mut active.segment);
-        let same = self.list.iter_mut().chain(active).filter(|segment| segment.base_offset == base_offset);
-        same.for_each(|segment| segment.received_s = segment.received_s.max(received_s));
-    }
-
     #[cfg(test)]
     pub(super) fn list_mut(&mut self) -> &mut Vec<Segment> {
         &mut self.list

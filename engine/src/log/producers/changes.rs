@@ -306,19 +306,11 @@ impl ProducerChanges {
         }
         let removed = bytes.try_get_u32_le().ok()?;
         let removed = (0..removed).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
-        ProducerChanges { revoked, ..ProducerChanges::new(flags & IS_SNAPSHOT != 0, removed) }.with_known(bytes)
-    }
-
-    /// Decodes the format of checkpoint versions up to 3, which is always a full snapshot.
-    pub(in crate::log) fn decode_all(bytes: &mut &[u8]) -> Option<ProducerChanges> {
-        ProducerChanges::default().with_known(bytes)
-    }
-
-    fn with_known(mut self, bytes: &mut &[u8]) -> Option<ProducerChanges> {
+        let mut changes = ProducerChanges { revoked, ..ProducerChanges::new(flags & IS_SNAPSHOT != 0, removed) };
         for _ in 0..bytes.try_get_u32_le().ok()? {
-            self.known.insert(bytes.try_get_i64_le().ok()?, Arc::new(Producer::decode(bytes)?));
+            changes.known.insert(bytes.try_get_i64_le().ok()?, Arc::new(Producer::decode(bytes)?));
         }
-        Some(self)
+        Some(changes)
     }
 }
 
@@ -357,14 +349,5 @@ mod tests {
         state.encode(&mut bytes);
         assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));
         assert!((0..bytes.len()).all(|len| ProducerChanges::decode(&mut &bytes[..len]).is_none()));
-    }
-
-    #[test]
-    fn version_3_frames_are_snapshots() {
-        let mut bytes = Vec::new();
-        bytes.put_u32_le(1);
-        bytes.put_i64_le(8);
-        producer(3).encode(&mut bytes);
-        assert_eq!(ProducerChanges::decode_all(&mut &bytes[..]), Some(changes(true, &[], &[(8, 3)])));
     }
 }

@@ -25,26 +25,9 @@ use crate::io::{BYTES_COPIED_PER_COST, File, Io, OpenMode, YieldBudget};
 use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::protocol::Uuid;
+use crate::version::{FORMAT, OtherFormat};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
-/// The newest checkpoint format version. Changes by version:
-///
-/// - 2: open transactions, coordinator epochs and counts of aborted transactions.
-/// - 3: the checksum covers the directory name, so a misdirected write cannot give one journal the checkpoint of
-///   another.
-/// - 4: incremental frames hold only the producers that changed.
-/// - 5: receive time of each segment's newest batch; compaction state of segments and logs.
-/// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
-/// - 7: a replica's high watermark.
-/// - 8: the index of append times.
-const VERSION: u16 = 8;
-/// The format version of a frame that has high watermarks, but no append times.
-const WATERMARK_VERSION: u16 = 7;
-/// The format version of a frame that has neither. A frame gets the oldest version that can hold it, so that an older
-/// build can read it.
-const BASE_VERSION: u16 = 6;
-/// The oldest checkpoint format version that this build can read.
-const OLDEST_VERSION: u16 = 3;
 /// Flag in a checkpoint's header: the journal ends at this checkpoint, because the broker shut down cleanly. Stores
 /// [`ReplayStart::is_end`].
 const IS_END: u16 = 1;
@@ -270,10 +253,7 @@ impl Checkpoint {
         let count_at = body.len();
         body.put_u32_le(0);
         let (mut count, yield_budget) = (0u32, YieldBudget::new(&self.io));
-        let mut version = BASE_VERSION;
         for log in logs {
-            version = version.max(if log.has_watermark() { WATERMARK_VERSION } else { BASE_VERSION });
-            version = if log.append_times.is_empty() { version } else { VERSION };
             let before = body.len();
             log.encode(body);
             count += 1;
@@ -285,11 +265,10 @@ impl Checkpoint {
             body.put_slice(&id.topic_id.0);
             body.put_i32_le(id.partition);
         }
-        // Older builds ignore this trailing field.
         body.put_u32_le(start.clock_s);
         let (mut header, body) = frame.split_at_mut(HEADER_BYTES);
         header.put_u32_le(MAGIC);
-        header.put_u16_le(version);
+        header.put_u16_le(FORMAT);
         header.put_u16_le(if start.is_end { IS_END } else { 0 });
         header.put_u64_le(self.generation);
         header.put_u32_le(self.index);
@@ -398,7 +377,7 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
 /// that is invalid in both. Such an update was still being written, so nothing depended on it.
 ///
 /// # Errors
-/// `InvalidData` if fully created checkpoints exist but none is readable.
+/// `InvalidData` if fully created checkpoints exist but none is readable. `Unsupported` if one has another format.
 pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointContents>, u64)> {
     let mut found = Vec::new();
     let numbers = generations(io, dir).await?;
@@ -412,7 +391,15 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointConte
         // A mirror that has not been renamed yet is already usable.
         let new = [read(io, &new_path(dir, generation, 0)).await?, read(io, &new_path(dir, generation, 1)).await?];
         let mirrors: Vec<Bytes> = named.into_iter().chain(new).flatten().collect();
-        found.extend(parse(dir, &mirrors, generation));
+        let contents = parse(dir, &mirrors, generation);
+        if contents.is_none()
+            && let Some(first) = frames(dir, &mirrors, generation).next()
+            && let Err(error) = OtherFormat::check(first.head.format)
+        {
+            let message = format!("cannot use the checkpoint in directory {}: {error}", dir.display());
+            return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+        }
+        found.extend(contents);
     }
     if found.is_empty() && is_any_named {
         let message = format!(
@@ -526,7 +513,7 @@ struct Frame<'a> {
 }
 
 struct FrameHeader {
-    version: u16,
+    format: u16,
     flags: u16,
 }
 
@@ -542,10 +529,7 @@ fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc:
     if header.get_u32_le() != MAGIC {
         return None;
     }
-    let head = FrameHeader { version: header.get_u16_le(), flags: header.get_u16_le() };
-    if !(OLDEST_VERSION..=VERSION).contains(&head.version) {
-        return None;
-    }
+    let head = FrameHeader { format: header.get_u16_le(), flags: header.get_u16_le() };
     let identity = (header.get_u64_le(), header.get_u32_le(), header.get_u32_le());
     let length = usize::try_from(header.get_u64_le()).ok()?;
     let crc = header.get_u32_le();
@@ -560,6 +544,7 @@ fn apply(
     mut body: &[u8],
     generation: u64,
 ) -> Option<CheckpointContents> {
+    OtherFormat::check(head.format).ok()?;
     let body = &mut body;
     let mut journal = [0; 16];
     body.try_copy_to_slice(&mut journal).ok()?;
@@ -571,7 +556,7 @@ fn apply(
     let mut contents = contents.unwrap_or(CheckpointContents { generation, start, logs: BTreeMap::new() });
     contents.start = start;
     for _ in 0..body.try_get_u32_le().ok()? {
-        let log = LogCheckpoint::decode(body, head.version)?;
+        let log = LogCheckpoint::decode(body)?;
         match contents.logs.get_mut(&log.id) {
             Some(known) => known.update(log),
             None => drop(contents.logs.insert(log.id, log)),
@@ -582,7 +567,7 @@ fn apply(
         body.try_copy_to_slice(&mut topic_id).ok()?;
         contents.logs.remove(&PartitionId { topic_id: Uuid(topic_id), partition: body.try_get_i32_le().ok()? });
     }
-    contents.start.clock_s = body.try_get_u32_le().unwrap_or(0);
+    contents.start.clock_s = body.try_get_u32_le().ok()?;
     Some(contents)
 }
 

@@ -76,8 +76,7 @@ pub(crate) struct LogCheckpoint {
     pub truncations: u32,
     /// The replica's high watermark when the checkpoint was taken. All offsets below it are committed.
     pub committed: StoredWatermark,
-    /// When the records were appended. It may cover records that are only in the journal. Checkpoint formats before
-    /// version 8 can store only an empty index.
+    /// When the records were appended. It may cover records that are only in the journal.
     pub append_times: AppendTimes,
 }
 
@@ -101,9 +100,8 @@ impl LogCheckpoint {
         }
     }
 
-    /// Returns true if this log has a high watermark to save in the checkpoint. Checkpoint formats before version 7
-    /// cannot store one.
-    pub(super) fn has_watermark(&self) -> bool {
+    /// Returns true if this log has a high watermark to save in the checkpoint.
+    fn has_watermark(&self) -> bool {
         self.committed != StoredWatermark::NONE
     }
 
@@ -135,9 +133,9 @@ impl LogCheckpoint {
         }
     }
 
-    /// Decodes one log's state from checkpoint data in format `version`. Returns `None` if the data is malformed.
+    /// Decodes one log's state from checkpoint data. Returns `None` if the data is malformed.
     /// The caller must check [`LogCheckpoint::is_plausible`].
-    pub(super) fn decode(bytes: &mut &[u8], version: u16) -> Option<LogCheckpoint> {
+    pub(super) fn decode(bytes: &mut &[u8]) -> Option<LogCheckpoint> {
         let mut topic_id = [0; 16];
         bytes.try_copy_to_slice(&mut topic_id).ok()?;
         let id = PartitionId { topic_id: Uuid(topic_id), partition: bytes.try_get_i32_le().ok()? };
@@ -146,14 +144,14 @@ impl LogCheckpoint {
         let drained_end_offset = bytes.try_get_i64_le().ok()?;
         let flags = bytes.try_get_u8().ok()?;
         let segments = bytes.try_get_u32_le().ok()?;
-        let segments = (0..segments).map(|_| Segment::decode(bytes, version > 4)).collect::<Option<_>>()?;
-        let producers = if version > 3 { ProducerChanges::decode(bytes)? } else { ProducerChanges::decode_all(bytes)? };
+        let segments = (0..segments).map(|_| Segment::decode(bytes)).collect::<Option<_>>()?;
+        let producers = ProducerChanges::decode(bytes)?;
         let epochs = LeaderEpochs::decode(bytes)?;
         let corrupt_ranges = bytes.try_get_u32_le().ok()?;
         let range = |bytes: &mut &[u8]| Some((bytes.try_get_i64_le().ok()?, bytes.try_get_i64_le().ok()?));
         let corrupt_ranges = (0..corrupt_ranges).map(|_| range(bytes)).collect::<Option<_>>()?;
-        let bounds = if version > 4 { Bounds::decode(bytes)? } else { Bounds::default() };
-        let truncations = if version > 5 { bytes.try_get_u32_le().ok()? } else { 0 };
+        let bounds = Bounds::decode(bytes)?;
+        let truncations = bytes.try_get_u32_le().ok()?;
         let committed = match flags & HAS_COMMITTED {
             0 => StoredWatermark::NONE,
             _ => StoredWatermark {

@@ -198,20 +198,15 @@ impl Segment {
 
     /// Decodes a segment's metadata from a checkpoint. Returns `None` if it is malformed. The caller must check
     /// [`Segment::is_plausible`].
-    ///
-    /// `has_v5_fields` is true for checkpoint format 5 and later. That format added the segment's compaction count,
-    /// receive time and delete horizon.
-    pub(super) fn decode(bytes: &mut &[u8], has_v5_fields: bool) -> Option<Segment> {
+    pub(super) fn decode(bytes: &mut &[u8]) -> Option<Segment> {
         let mut segment = Segment::new(bytes.try_get_i64_le().ok()?);
         segment.end_offset = bytes.try_get_i64_le().ok()?;
         segment.size = bytes.try_get_u64_le().ok()?;
         segment.first_timestamp = bytes.try_get_i64_le().ok()?;
         segment.max_timestamp = bytes.try_get_i64_le().ok()?;
-        if has_v5_fields {
-            segment.generation = bytes.try_get_u32_le().ok()?;
-            segment.received_s = bytes.try_get_u32_le().ok()?;
-            segment.horizon_ms = bytes.try_get_i64_le().ok()?;
-        }
+        segment.generation = bytes.try_get_u32_le().ok()?;
+        segment.received_s = bytes.try_get_u32_le().ok()?;
+        segment.horizon_ms = bytes.try_get_i64_le().ok()?;
         segment.ranges = bytes.try_get_u32_le().ok()?;
         segment.aborted = bytes.try_get_u32_le().ok()?;
         segment.aborted_crc = bytes.try_get_u32_le().ok()?;

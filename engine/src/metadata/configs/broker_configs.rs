@@ -309,10 +309,10 @@ impl Settings {
         Ok(Arc::new(settings))
     }
 
-    /// Returns the newest version that this node may use: the build's latest, unless [`MAX_VERSION`] is lower.
+    /// Returns the newest version that this node may use: the build's latest, unless [`MAX_VERSION`] names another.
     pub fn max_version(&self) -> Version {
         let limit = self.static_configs.get(MAX_VERSION).and_then(|level| level.trim().parse().ok());
-        limit.map_or(Version::LATEST, Version::from_level).clamp(Version::OLDEST, Version::LATEST)
+        limit.map_or(Version::LATEST, Version::from_level).clamp(Version::OLDEST, Version::MAX)
     }
 }
 

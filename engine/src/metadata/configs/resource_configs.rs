@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use super::broker_configs::BrokerValues;
 use super::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
+use crate::link::field::variants;
 
 /// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,17 +19,9 @@ pub enum ResourceKind {
     /// A group of any protocol.
     Group = 32,
 }
+variants!(ResourceKind { 16 => ClientMetrics, 32 => Group });
 
 impl ResourceKind {
-    /// Returns the resource type with this wire code, if any.
-    pub(crate) fn from_code(code: i8) -> Option<ResourceKind> {
-        match code {
-            16 => Some(ResourceKind::ClientMetrics),
-            32 => Some(ResourceKind::Group),
-            _ => None,
-        }
-    }
-
     /// Returns the config definitions of this resource type, sorted by name.
     pub(crate) fn configs(self) -> &'static [ResourceConfigDef] {
         match self {

@@ -15,7 +15,6 @@ use crate::coordinator::{self, CoordinatorKind};
 use crate::io::YieldBudget;
 use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
-use crate::metadata::features;
 use crate::node::Core;
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
 use crate::protocol::{ApiError, ErrorCode};
@@ -27,7 +26,6 @@ use crate::remote::manifest::{Checksum, seal};
 use crate::remote::validation::{check_json_size, unwritable};
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::RemoteTask;
-use crate::version::Version;
 
 /// The longest wait after a failed backup.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -75,7 +73,7 @@ pub async fn run_backups(core: Core) {
         let image = backups.admin.image();
         let interval = image.broker_values(&core.config().settings).number("remote.backup.interval.ms");
         let mut delay = Duration::from_millis(interval as u64);
-        let is_ready = features::version(&image) >= Version::V3 && !core.has_stale_metadata();
+        let is_ready = !core.has_stale_metadata();
         if core.io().now() >= next_reminder && image.remote.pointers.values().any(|it| it.is_retention_paused) {
             next_reminder = core.io().now() + REMINDER_INTERVAL;
             tracing::warn!(

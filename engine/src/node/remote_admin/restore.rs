@@ -8,6 +8,8 @@ pub mod fuzzing;
 mod offsets;
 pub mod procedure;
 mod settings;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -32,6 +32,7 @@ use crate::io::buffer::{BLOCK, Buffer, round_up};
 use crate::io::fault::{DiskFault, retry_on_exhaustion};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::METADATA_START_BYTES;
+use crate::version::OtherFormat;
 
 /// Maximum payload size of one batch: 16 MiB.
 pub(crate) const MAX_BATCH_BYTES: usize = MAX_PAYLOAD_BYTES;
@@ -60,6 +61,9 @@ pub(crate) enum MetadataLogError {
          of them from your latest backup"
     )]
     NoHeader(PathBuf),
+    /// A build with another format number has written the log.
+    #[error("cannot use the metadata log in directory {0}: {1}")]
+    OtherFormat(PathBuf, OtherFormat),
     /// Acknowledged records are corrupt in both copies of the log.
     #[error(
         "the metadata log file log-a and its duplicate log-b are both corrupt at byte {position}. Truncating them \
@@ -423,6 +427,9 @@ fn merge_mirrors(
     finals: &[Option<(File, MirrorContents)>; 2],
     pending: &[Option<(File, MirrorContents)>; 2],
 ) -> Result<(FileHeader, MergedLog), MetadataLogError> {
+    let mut formats = finals.iter().flatten().filter_map(|(_, copy)| FileHeader::format_of(&copy.bytes));
+    let checked = formats.try_for_each(OtherFormat::check);
+    checked.map_err(|error| MetadataLogError::OtherFormat(directory.to_owned(), error))?;
     let headers = finals.iter().flatten().filter_map(|(_, copy)| copy.header());
     let newest = headers.max_by_key(|header| header.generation);
     let header = newest.or_else(|| first_generation_header(finals, pending));

@@ -34,7 +34,7 @@ use crate::version::Version;
 /// Maximum data size of one Raft entry, in bytes.
 pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 
-/// The version in which `RaftLogRecord`s are encoded. No later version has changed them.
+/// The version in which `RaftLogRecord`s are encoded.
 const RECORD_VERSION: Version = Version::V1;
 /// Marks a metadata log batch as written in cluster mode, so that it holds `RaftLogRecord`s. It is stored in the
 /// batch's term field, but is not a real Raft term. Batches written in single-node mode have 0 there and hold metadata

@@ -6,10 +6,8 @@ use futures_lite::future::or;
 
 use super::LagReader;
 use crate::io::{Instant, YieldBudget};
-use crate::metadata::features;
 use crate::protocol::ErrorCode;
 use crate::shard::message::{LagOrigin, MAX_LAG_OFFSETS, PartitionId, PartitionLag, Reply, Request};
-use crate::version::Version;
 
 impl LagReader {
     /// Returns the lag from each of `origins`, in order. A broker that has not answered by `until` is added to
@@ -23,7 +21,6 @@ impl LagReader {
         let io = &self.context.io;
         let image = self.context.image();
         let own = self.context.settings.node_id;
-        let asks_others = features::version(&image) >= Version::V5;
         let yield_budget = YieldBudget::new(io);
         let mut results = vec![Err(ErrorCode::LeaderNotAvailable); origins.len()];
         let mut by_shard: BTreeMap<(i32, usize), Vec<usize>> = BTreeMap::new();
@@ -31,7 +28,6 @@ impl LagReader {
             yield_budget.spend(1).await;
             match self.router.get().locate_leader(&image, *id) {
                 (..0, _) => {}
-                (leader, _) if leader != own && !asks_others => results[index] = Err(ErrorCode::UnsupportedVersion),
                 shard => by_shard.entry(shard).or_default().push(index),
             }
         }

@@ -13,7 +13,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::io::YieldBudget;
-use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::housekeeping::Housekeeper;
 
@@ -55,13 +54,6 @@ impl RetentionEnforcer {
             let all = logs(&self.context.partitions.borrow());
             for log in all {
                 yield_budget.spend(1).await;
-                if let Err(error) = retention::backfill_receive_times(&self.context.io, &log).await {
-                    tracing::warn!(
-                        partition = %log.borrow().name,
-                        "failed to determine a segment's age for retention ({error}); the segment may be deleted \
-                         late. Will retry at the next retention check"
-                    );
-                }
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));

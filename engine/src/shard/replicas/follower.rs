@@ -17,7 +17,6 @@ use crate::limits::MAX_REPLICATED_OFFSET;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
-use crate::metadata::features;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
@@ -29,7 +28,6 @@ use crate::shard::partition::Partition;
 use crate::shard::storage::data_dirs::CopyAdmission;
 use crate::shard::storage::housekeeping::Housekeeper;
 use crate::shard::storage::max_disk::is_incoming;
-use crate::version::Version;
 
 /// The longest wait of a new replica for the next measurement of the disks. It delays the leader's other partitions.
 const COPY_GRANT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -136,7 +134,13 @@ impl Shard {
             Step::Done => (NextStep::Done, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
             Step::Truncate(at) => (start_reset(LogReset::Truncate(at)), None),
-            Step::Empty(start) if start > 0 && self.leader_has_log_state(append) => {
+            Step::Empty(start)
+                if planted!(CommitsUnlistedTransaction)
+                    && !self.context.image().remote.pointer(id.topic_id, id.partition).has_records() =>
+            {
+                (start_reset(LogReset::Empty(start)), None)
+            }
+            Step::Empty(start) if start > 0 => {
                 let (leader, leader_epoch) = (leader_link.broker(), append.leader_epoch);
                 (start_reset(LogReset::FromLeader { leader, leader_epoch, start }), None)
             }
@@ -174,14 +178,6 @@ impl Shard {
             (None, NextStep::Done) => self.follow_log_start(partition, append),
             (None, next) => next,
         }
-    }
-
-    /// Returns true if the sender of `append` answers requests for its log state (tiered storage TS15).
-    fn leader_has_log_state(&self, append: &Append) -> bool {
-        if planted!(CommitsUnlistedTransaction) {
-            return append.has_remote_records;
-        }
-        append.has_remote_records || features::version(&self.context.image()) >= Version::V3
     }
 
     /// Appends the leader's batches starting at offset `from`, until all are written or space runs out. Their

@@ -16,19 +16,17 @@ use bytes::Bytes;
 use futures_lite::future::zip;
 
 use super::links::{Frame, Link};
-use super::throttles::{Backlog, Credit, Throttles, acquire_follower_rate, follower_rate, leader_rate, move_rate};
+use super::throttles::{Backlog, Credit, Throttles, follower_rate, leader_rate, move_rate};
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
-use crate::metadata::features;
 use crate::record::batch::batches;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request};
-use crate::version::Version;
 
 /// Target size of one replication message to a follower, in bytes. The next message is built only when less than this
 /// is waiting to be sent.
@@ -188,13 +186,8 @@ impl Shard {
             ),
             false => (0, Vec::new()),
         };
-        let mut append = Append {
-            first_batch,
-            age_ms,
-            append_ages,
-            has_remote_records: log.has_remote_records(),
-            ..replica.send(link.broker, offsets.start..end, view(&log))
-        };
+        let mut append =
+            Append { first_batch, age_ms, append_ages, ..replica.send(link.broker, offsets.start..end, view(&log)) };
         if planted!(AppendByBase)
             && let Some(batch) = first
         {
@@ -239,10 +232,6 @@ impl Shard {
                 true
             };
             let from_follower = async |bytes| {
-                if features::version(&context.image()) < Version::V4 {
-                    acquire_follower_rate(context, link.broker, bytes).await;
-                    return true;
-                }
                 let reply = self.send_to_broker(link.broker, id, Request::AcquireFollowerRate(bytes)).await;
                 matches!(reply, Some(Reply::AcquireFollowerRate))
             };

@@ -51,12 +51,12 @@ variants!(RpcRequest {
     3 => ShareState(at, request),
     4 => ShareInvalidate(of),
     5 => CopyRange(range),
-    #[since(V3)] 6 => LogState(request),
-    #[since(V4)] 7 => ListOffsets(parts),
-    #[since(V4)] 8 => AcquireFollowerRate(bytes),
-    #[since(V5)] 9 => AcquireMoveRate(bytes),
-    #[since(V5)] 10 => Lag(offsets),
-    #[since(V6)] 11 => ReclaimSpace(parts),
+    6 => LogState(request),
+    7 => ListOffsets(parts),
+    8 => AcquireFollowerRate(bytes),
+    9 => AcquireMoveRate(bytes),
+    10 => Lag(offsets),
+    11 => ReclaimSpace(parts),
 });
 
 /// The response to an `RpcRequest`.
@@ -81,11 +81,11 @@ variants!(RpcResponse {
     4 => Rejected(error),
     5 => ShareInvalidate,
     6 => CopyRange(chunks),
-    #[since(V3)] 7 => LogState(state),
-    #[since(V4)] 8 => ListOffsets(offsets),
-    #[since(V4)] 9 => AcquireFollowerRate,
-    #[since(V5)] 10 => Lag(lags),
-    #[since(V6)] 11 => ReclaimSpace(ends),
+    7 => LogState(state),
+    8 => ListOffsets(offsets),
+    9 => AcquireFollowerRate,
+    10 => Lag(lags),
+    11 => ReclaimSpace(ends),
 });
 
 impl RpcRequest {
@@ -209,20 +209,14 @@ fields!(SharePartitionKey { group, topic_id, partition });
 variants!(ShareAction {
     1 => Initialize { state_epoch, start_offset },
     2 => Read { leader_epoch },
-    3 => Write { state_epoch, leader_epoch, start_offset, batches, #[since(V4)] completed },
+    3 => Write { state_epoch, leader_epoch, start_offset, batches, completed },
     4 => Delete { newest_epoch },
     5 => Summarize,
     6 => Create { state_epoch, start_offset },
 });
 variants!(ShareReply { 1 => Done(result), 2 => Read(result), 3 => Summary(result) });
 fields!(ShareRead { state_epoch, start_offset, batches });
-fields!(ShareSummary {
-    state_epoch,
-    leader_epoch,
-    start_offset,
-    #[since(V4)]
-    completed
-});
+fields!(ShareSummary { state_epoch, leader_epoch, start_offset, completed });
 fields!(ReadBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(WrittenBatch { first_offset, last_offset, delivery_state, delivery_count });
 sent_as!(ShareStateError: ErrorCode, |rejection| rejection.0, |error| Some(ShareStateError(error, "The share coordinator rejected the request.")));

@@ -67,9 +67,10 @@ impl Backlog {
     }
 }
 
-/// Waits until this node's limiter for the follower rate of `broker` allows `bytes`.
-pub(in crate::shard) async fn acquire_follower_rate(context: &ShardContext, broker: i32, bytes: u64) {
-    context.rate_limiters.follower(broker).acquire(&context.io, bytes, || follower_rate(context, broker)).await;
+/// Waits until this node's `follower.replication.throttled.rate` allows `bytes`.
+pub(in crate::shard) async fn acquire_follower_rate(context: &ShardContext, bytes: u64) {
+    let rate = || follower_rate(context, context.settings.node_id);
+    context.rate_limiters.follower.acquire(&context.io, bytes, rate).await;
 }
 
 /// The bytes that one connection may still send under one throttle.

@@ -29,12 +29,9 @@ use crate::log::PartitionId;
 use crate::log::maintenance::prune;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::{SharedLog, drain};
-use crate::log::recovery::append_times::AppendTimes;
 use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::metadata::features;
 use crate::shard::context::{ShardContext, logs};
-use crate::version::Version;
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -636,9 +633,6 @@ impl Housekeeper {
         // one does not prove durability.
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
-        }
-        if features::version(&self.context.image()) < Version::V5 {
-            records.iter_mut().for_each(|record| record.append_times = AppendTimes::default());
         }
         let start = ReplayStart {
             journal: self.context.journal.id(),

@@ -31,12 +31,10 @@ use crate::controller::operations::steps::can_revert;
 use crate::io::{DiskSpace, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
-use crate::metadata::features;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::message::{DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
-use crate::version::Version;
 
 /// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,15 +304,12 @@ impl MaxDiskEnforcer {
         let sum = |bytes: fn(&ShardUsage) -> u64| usages.iter().map(bytes).sum::<u64>();
         let reserve_bytes = sum(|usage| usage.reserve_bytes);
         let fixed_bytes = sum(|usage| usage.journal_bytes) + reserve_bytes;
-        // Earlier builds count neither reserves nor other files, and a rollback could not undo a deletion.
-        let counts_all = features::version(&self.context.image()) >= Version::V4;
-        let exempt_bytes = if counts_all && holds_fixed_part(limit, fixed_bytes) { 0 } else { reserve_bytes };
-        let other_bytes = if counts_all { scanned.other } else { 0 };
-        let without_records = fixed_bytes.max(scanned.journals) - exempt_bytes + other_bytes;
+        let exempt_bytes = if holds_fixed_part(limit, fixed_bytes) { 0 } else { reserve_bytes };
+        let without_records = fixed_bytes.max(scanned.journals) - exempt_bytes + scanned.other;
         // The copy of a moving partition is temporary, so it is no reason to delete records.
         let pending_deletion = disks.iter().map(|disk| disk.pending_deletion).sum::<u64>() + scanned.moving;
         let used = without_records + sum(|usage| usage.record_bytes) + pending_deletion;
-        let irreducible = if without_records >= limit / 100 * LOW_WATER_PERCENT { other_bytes } else { 0 };
+        let irreducible = if without_records >= limit / 100 * LOW_WATER_PERCENT { scanned.other } else { 0 };
         // Journals that have been replaced and the files of very large batches go after the next checkpoint.
         let temporary_journals = scanned.journals.saturating_sub(fixed_bytes);
         let all = LimitUsage {

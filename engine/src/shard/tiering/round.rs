@@ -24,7 +24,7 @@ use crate::log::segment::Segment;
 use crate::metadata::remote::RemotePointer;
 use crate::remote::backup::{Dated, Position};
 use crate::remote::listing::{Listing, NameLookup};
-use crate::remote::manifest::{Entry, FORMAT_VERSION, Manifest};
+use crate::remote::manifest::{Entry, Manifest};
 use crate::remote::memory::MemoryPool;
 use crate::remote::names::{self, RoundId};
 use crate::remote::retention::{RetentionPolicy, as_unit};
@@ -205,7 +205,6 @@ impl Leadership {
             manifest.crossing = self.find_crossing(&state, end, &manifest.crossing, check).await?;
         }
         let manifest = Manifest {
-            version: FORMAT_VERSION,
             topic: topic.name.clone(),
             partitions: topic.partitions.len(),
             configs: topic.configs.clone(),

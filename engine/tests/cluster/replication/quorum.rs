@@ -8,10 +8,8 @@ use engine::controller::sessions::{Admission, SessionTiming, Sessions};
 use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
 use engine::io::Instant;
 use engine::io::YieldBudget;
-use engine::metadata::features::CORELOG_VERSION;
 use engine::metadata::records::encode_all;
 use engine::metadata::{MetadataImage, MetadataRecord, Settings};
-use engine::version::Version;
 use futures_lite::future::block_on;
 
 use super::net::{CONTROLLER, Content, Envelope, Net};
@@ -46,8 +44,6 @@ impl Quorum {
     pub(super) fn split_changes(&mut self, entry_interval: Duration) {
         (self.limits.entry_bytes, self.entry_interval) = (1, entry_interval);
         self.controller.set_limits(self.limits);
-        let upgrade = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: Version::V2.level() };
-        self.controller.apply(&[upgrade], self.image().offset + 1).expect("a feature level applies to any image");
     }
 
     pub(super) fn image(&self) -> &Arc<MetadataImage> {

@@ -128,7 +128,7 @@ impl<'c> Survey<'c> {
         {
             match response {
                 // The HTTP API may not connect to the node, which says nothing about the node's health.
-                Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Denied) => return Err(error),
+                Err(error) if error.kind == ErrorKind::Denied => return Err(error),
                 _ => survey.facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
             }
         }
@@ -176,7 +176,7 @@ impl<'c> Survey<'c> {
     fn note<T>(&mut self, subject: &str, result: AdminResult<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
-            // Apache Kafka, or a cluster that is not upgraded yet, has nothing of the kind.
+            // Apache Kafka has nothing of the kind.
             Err(error) if error.kind == ErrorKind::Unsupported => return None,
             Err(error) => error,
         };

@@ -207,8 +207,6 @@ impl GroupDescription {
             let partition = partitions.entry(id).or_default();
             match checked {
                 Ok(backlog) => partition.set_backlog(lag.committed, backlog),
-                // Below `corelog.version` 5, the coordinator cannot ask other brokers.
-                Err(error) if error.kind == ErrorKind::Unsupported => {}
                 Err(error) => partition.error = Some(error.message),
             }
         }

@@ -331,30 +331,3 @@ fn a_broker_responds_for_a_dedicated_controller() {
     assert_eq!(column(&overview["nodes"], "roles"), json!([["controller"], ["broker"]]));
     assert_eq!(overview["controller"], 0);
 }
-
-#[test]
-fn other_nodes_are_unreachable_until_the_upgrade_to_version_6() {
-    let mut cluster = Cluster::new(203, &[0]);
-    (0..2).for_each(|number| cluster.start(number, &["--set", "corelog.version.max=5"]));
-    (0..2).for_each(|number| cluster.await_ready(number));
-    cluster.create_topic(&[1]);
-    cluster.produce(0, b"first");
-    let http = Http::new(http_address(&cluster.log(0)));
-    http.get("topics/t/records").expect_problem(409, "corelog cluster upgrade");
-    http.get("cluster").expect_problem(409, "upgrade");
-
-    // The nodes now support the latest version, but the cluster does not use it yet.
-    (0..2).for_each(|number| cluster.kill(number));
-    (0..2).for_each(|number| cluster.start(number, &[]));
-    (0..2).for_each(|number| cluster.await_ready(number));
-    cluster.produce(0, b"second");
-    let http = Http::new(http_address(&cluster.log(0)));
-    http.get("nodes/0/cores").expect(200);
-    http.get("nodes/1/cores").expect_problem(409, "corelog cluster upgrade");
-    http.get("explain").expect_problem(409, "corelog cluster upgrade");
-    await_some("a warning", || http.get("cluster").expect(200).body.contains("corelog cluster upgrade").then_some(()));
-
-    await_some("the upgrade", || cluster.cluster_command(0, &["upgrade"]).ok());
-    http.await_status("topics/t/records", 200);
-    assert_eq!(http.all_pages("topics/t/records?limit=9")[0]["value"], "first");
-}

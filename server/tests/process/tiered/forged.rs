@@ -23,7 +23,7 @@ use crate::cli::Cli;
 fn forge(path: &Path, change: impl FnOnce(&mut Value)) {
     let mut sealed: Value = serde_json::from_slice(&fs::read(path).expect("the object exists")).expect("JSON");
     change(&mut sealed["contents"]);
-    let contents = sealed["contents"].to_string();
+    let contents = format!(r#"{},"format":{}"#, sealed["contents"], engine::version::FORMAT);
     let crc = crc32c::crc32c(contents.as_bytes());
     fs::write(path, format!(r#"{{"crc32c":"{crc:08x}","contents":{contents}}}"#)).expect("the object is writable");
 }
@@ -293,4 +293,14 @@ fn a_link_in_the_store_does_not_lead_a_purge_to_other_files() {
         assert!(victim.join("file").exists());
         cli.run("remote status").stdout.contains("symbolic link").then_some(())
     });
+}
+
+#[test]
+fn a_store_of_another_format_is_refused_and_left_unchanged() {
+    let (tiered, cli, restore) = Tiered::lost_with_topic(179);
+    let backup = include_bytes!("../../../../engine/tests/fixtures/other-format/metadata-backup");
+    tiered.objects("/metadata/").iter().for_each(|path| fs::write(path, backup).expect("the object is writable"));
+    let objects = tiered.objects("");
+    cli.fails(&restore, 1, "was written by a build of Corelog with other formats");
+    assert_eq!(tiered.objects(""), objects);
 }

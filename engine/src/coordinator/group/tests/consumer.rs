@@ -8,7 +8,6 @@ use crate::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use crate::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use crate::version::Version;
 
 const T: Uuid = Uuid([1; 16]);
 
@@ -199,30 +198,27 @@ impl Harness {
 
 #[test]
 fn older_epoch_commits_the_partitions_owned_since_that_epoch() {
-    for (version, when_kept) in [(Version::V3, ErrorCode::StaleMemberEpoch), (Version::V4, ErrorCode::None)] {
-        let mut harness = Harness::new();
-        harness.version = version;
-        let (mut a, mut b) = (Consumer::new("a", &["t"]), Consumer::new("b", &["t"]));
-        harness.settle(&mut [&mut a]);
-        harness.settle(&mut [&mut a, &mut b]);
-        let first_of = |consumer: &Consumer| *consumer.owned[&T].first().expect("the member owns a partition");
-        let (kept, moved) = (first_of(&a), first_of(&b));
-        assert_eq!(harness.commit_partitions("a", 1, &[kept]), when_kept);
-        assert_eq!(harness.commit_partitions("a", 1, &[kept, moved]), ErrorCode::StaleMemberEpoch);
-        assert_eq!(harness.commit_partitions("b", 1, &[moved]), ErrorCode::StaleMemberEpoch);
-        // The partition returns. A delayed commit from its first period must not overwrite the offset of member b.
-        b.epoch = -1;
-        assert_eq!(harness.send_heartbeat(&mut b), ErrorCode::None);
-        harness.settle(&mut [&mut a]);
-        assert_eq!((a.epoch, a.owned_count()), (3, 6));
-        for _ in 0..2 {
-            assert_eq!(harness.commit_partitions("a", 1, &[kept]), when_kept);
-            assert_eq!(harness.commit_partitions("a", 2, &[moved]), ErrorCode::StaleMemberEpoch);
-            assert_eq!(harness.commit_partitions("a", 3, &[moved]), ErrorCode::None);
-            assert_eq!(harness.commit_partitions("a", 0, &[kept]), ErrorCode::StaleMemberEpoch);
-            assert_eq!(harness.commit_partitions("a", 4, &[kept]), ErrorCode::StaleMemberEpoch);
-            harness.restart();
-        }
+    let mut harness = Harness::new();
+    let (mut a, mut b) = (Consumer::new("a", &["t"]), Consumer::new("b", &["t"]));
+    harness.settle(&mut [&mut a]);
+    harness.settle(&mut [&mut a, &mut b]);
+    let first_of = |consumer: &Consumer| *consumer.owned[&T].first().expect("the member owns a partition");
+    let (kept, moved) = (first_of(&a), first_of(&b));
+    assert_eq!(harness.commit_partitions("a", 1, &[kept]), ErrorCode::None);
+    assert_eq!(harness.commit_partitions("a", 1, &[kept, moved]), ErrorCode::StaleMemberEpoch);
+    assert_eq!(harness.commit_partitions("b", 1, &[moved]), ErrorCode::StaleMemberEpoch);
+    // The partition returns. A delayed commit from its first period must not overwrite the offset of member b.
+    b.epoch = -1;
+    assert_eq!(harness.send_heartbeat(&mut b), ErrorCode::None);
+    harness.settle(&mut [&mut a]);
+    assert_eq!((a.epoch, a.owned_count()), (3, 6));
+    for _ in 0..2 {
+        assert_eq!(harness.commit_partitions("a", 1, &[kept]), ErrorCode::None);
+        assert_eq!(harness.commit_partitions("a", 2, &[moved]), ErrorCode::StaleMemberEpoch);
+        assert_eq!(harness.commit_partitions("a", 3, &[moved]), ErrorCode::None);
+        assert_eq!(harness.commit_partitions("a", 0, &[kept]), ErrorCode::StaleMemberEpoch);
+        assert_eq!(harness.commit_partitions("a", 4, &[kept]), ErrorCode::StaleMemberEpoch);
+        harness.restart();
     }
 }
 

@@ -26,9 +26,7 @@ use crate::remote::backup::{
     self, BrokerDefaults, Contents, Dated, Position, SavedMetadata, SavedOffset, SavedOffsets, SavedTopic,
 };
 use crate::remote::index::{ObjectIndex, RemoteChecksumRange, parse_state};
-use crate::remote::manifest::{
-    BatchId, Checksum, CrossingTransaction, Entry, FORMAT_VERSION, Manifest, Outcome, unseal,
-};
+use crate::remote::manifest::{BatchId, Checksum, CrossingTransaction, Entry, Manifest, Outcome, unseal};
 use crate::remote::names::{self, RoundId};
 use crate::remote::retention::{RetentionPolicy, as_unit};
 use crate::remote::settings::{SavedSetting, describe};
@@ -69,7 +67,6 @@ pub fn seeds() -> Vec<(String, Vec<u8>)> {
     let crossing =
         CrossingTransaction { producer_id: 7, first_offset: 35, marker: last, outcome: Outcome::Committed(last) };
     let manifest = Manifest {
-        version: FORMAT_VERSION,
         topic: topic().name,
         partitions: 2,
         configs: topic().configs,

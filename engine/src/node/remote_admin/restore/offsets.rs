@@ -34,7 +34,7 @@ const MAX_UNITS_PER_STEP: usize = 256;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A group id and a topic id.
-type Unit = (String, String);
+pub(super) type Unit = (String, String);
 
 /// The request to commit some of the offsets that one coordinator partition of the old cluster has saved.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -7,6 +7,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::io::buffer::{BLOCK, Buffer, round_up};
+use crate::version::FORMAT;
 
 /// Maximum payload size of one frame, in bytes.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
@@ -18,7 +19,6 @@ pub(super) const FRAMES_START: usize = BLOCK;
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"CLMF");
 /// Magic number of a metadata log frame.
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CLMR");
-const VERSION: u16 = 1;
 const FRAME_HEAD_BYTES: usize = 52;
 /// Byte position at which CRC coverage starts, directly after the CRC field.
 const CRC_FROM: usize = 8;
@@ -45,7 +45,7 @@ impl FileHeader {
         let mut body = BytesMut::with_capacity(BLOCK);
         body.put_u32_le(FILE_MAGIC);
         body.put_u32_le(0);
-        body.put_u16_le(VERSION);
+        body.put_u16_le(FORMAT);
         body.put_u16_le(0);
         body.put_u64_le(self.generation);
         body.put_u64_le(self.nonce);
@@ -57,14 +57,18 @@ impl FileHeader {
         Buffer::copy_of(&body)
     }
 
-    /// Decodes the header at the start of `file`. Returns `None` if it is invalid.
-    pub(super) fn decode(file: &[u8]) -> Option<FileHeader> {
+    /// Returns the format number of the header at the start of `file`, or `None` if the header is corrupt. The magic
+    /// number, the CRC and the format number have the same position in every format.
+    pub(super) fn format_of(file: &[u8]) -> Option<u16> {
         let mut block = file.get(..BLOCK)?;
         let crc = crc32c::crc32c(&block[CRC_FROM..]);
-        if block.get_u32_le() != FILE_MAGIC || block.get_u32_le() != crc || block.get_u16_le() != VERSION {
-            return None;
-        }
-        block.advance(2);
+        (block.get_u32_le() == FILE_MAGIC && block.get_u32_le() == crc).then(|| block.get_u16_le())
+    }
+
+    /// Decodes the header at the start of `file`. Returns `None` if it is corrupt or has another format.
+    pub(super) fn decode(file: &[u8]) -> Option<FileHeader> {
+        FileHeader::format_of(file).filter(|format| *format == FORMAT)?;
+        let mut block = &file[CRC_FROM + 4..];
         Some(FileHeader {
             generation: block.get_u64_le(),
             nonce: block.get_u64_le(),
@@ -130,7 +134,7 @@ pub(super) fn encode(link: &ChainLink, batch: &Batch) -> (Buffer, u32) {
     let mut head = BytesMut::with_capacity(FRAME_HEAD_BYTES);
     head.put_u32_le(FRAME_MAGIC);
     head.put_u32_le(0);
-    head.put_u16_le(VERSION);
+    head.put_u16_le(FORMAT);
     head.put_u16_le(0);
     head.put_u32_le(u32::try_from(batch.payload.len()).expect("the payload length fits in u32"));
     head.put_u64_le(link.nonce);
@@ -155,10 +159,10 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
     let mut head = bytes.get(..FRAME_HEAD_BYTES)?;
     let magic = head.get_u32_le();
     let crc = head.get_u32_le();
-    let version = head.get_u16_le();
+    let format = head.get_u16_le();
     head.advance(2);
     let length = head.get_u32_le() as usize;
-    if magic != FRAME_MAGIC || version != VERSION || length > MAX_PAYLOAD_BYTES {
+    if magic != FRAME_MAGIC || format != FORMAT || length > MAX_PAYLOAD_BYTES {
         return None;
     }
     let covered = bytes.get(CRC_FROM..FRAME_HEAD_BYTES + length)?;

@@ -68,7 +68,7 @@ features! {
     AutomaticRebalancing,
     /// A broker's disk has been replaced by an empty one or an older copy.
     DiskReplacement,
-    /// A cluster that began at the previous version has finalized the latest.
+    /// A cluster that began at the current version has finalized the next.
     Upgrade,
     /// A lost cluster has been restored from the remote store.
     Restore,

@@ -43,8 +43,8 @@ impl Losses {
     /// `data_dir` is the data directory that holds the metadata log.
     pub(super) fn detect(data_dir: &Path, node_id: i32, directories: &Directories, survey: &DirScan<'_>) -> Losses {
         let (recovered, image) = (survey.recovered, survey.image);
-        // Expect one journal per shard of the broker's last registration. Older builds did not maintain the count in
-        // `meta.properties`, and may have removed journals since it was written.
+        // Expect one journal per shard of the broker's last registration. The count in `meta.properties` is too high
+        // if that file is an older copy.
         let is_single_node = image.voters.is_empty();
         let registered = image.brokers.get(&node_id).map_or(0, |broker| broker.shards as usize);
         // In a cluster, the registration may already be that of this startup, and topics may predate the node's first

@@ -14,10 +14,10 @@ pub(crate) const PROCESS_OVERHEAD_BYTES: usize = 48 << 20;
 /// of the default maximum size is below it.
 pub(crate) const MIN_OVERSIZED_BYTES: usize = 2 << 20;
 
-/// How long replication waits for the node's allowance before it exceeds `--memory`. Two nodes that replicate
-/// oversized batches to each other could otherwise wait for each other. The time is below the default
-/// `replica.lag.time.max.ms`.
-pub(crate) const MAX_REPLICATION_MEMORY_WAIT: Duration = Duration::from_secs(3);
+/// The longest wait of a follower for the memory of an oversized batch. It then closes the connection, because two
+/// nodes that replicate such batches to each other can each hold the memory that the other one needs. The time is
+/// below the default `replica.lag.time.max.ms`.
+pub(crate) const MAX_REPLICATION_MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a client or its batch may occupy the node's allowance while others wait for it. That is enough to transfer
 /// the largest request at 5 MiB/s, and less than the clients' default `request.timeout.ms`.

@@ -188,6 +188,8 @@ pub struct RequestContext {
     started_at: Instant,
     correlation_id: i32,
     frame: Bytes,
+    /// The size of the request in bytes, including the length prefix.
+    size: usize,
     client_id: Range<usize>,
     body: usize,
     /// Maximum total number of array elements allowed in the request.
@@ -238,6 +240,7 @@ impl RequestContext {
             client_id,
             body,
             max_elements,
+            size: frame.len() + PREFIX_BYTES,
             frame,
             reservation: RefCell::new(reservation),
             working_memory: RefCell::default(),
@@ -275,6 +278,21 @@ impl RequestContext {
     /// Returns the string at a position that [`RequestContext::range_of`] returned.
     pub fn text_at(&self, range: Range<usize>) -> &str {
         std::str::from_utf8(&self.frame[range]).expect("the string was validated as UTF-8 when it was decoded")
+    }
+
+    /// Replaces the frame by a copy of the client id and of the strings at `texts`, and updates those positions. The
+    /// body is empty afterwards.
+    pub fn keep_only<'t>(&mut self, texts: impl Iterator<Item = &'t mut Range<usize>>) {
+        let mut kept = self.frame[self.client_id.clone()].to_vec();
+        self.client_id = 0..kept.len();
+        for text in texts {
+            let start = kept.len();
+            kept.extend_from_slice(&self.frame[text.clone()]);
+            *text = start..kept.len();
+        }
+        self.reservation.get_mut().force_resize(kept.capacity());
+        self.body = kept.len();
+        self.frame = kept.into();
     }
 
     /// Decodes the request body. Trailing bytes are ignored, as in Kafka.
@@ -431,7 +449,7 @@ impl RequestContext {
 
     /// Returns the size of the request in bytes, including the length prefix.
     pub fn size(&self) -> usize {
-        self.frame.len() + PREFIX_BYTES
+        self.size
     }
 
     /// Raises the request's throttle time to at least `time`.

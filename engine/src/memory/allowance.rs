@@ -13,13 +13,17 @@
 //! The working memory of requests does not join that queue; see [`Allowance::acquire_working`]. Such a request may
 //! itself wait for a batch in the queue, and ordinary requests must not wait behind a slow upload.
 //!
-//! Three rules prevent deadlock:
+//! These rules prevent deadlock:
 //!
 //! - A task that holds a permit asks for more only with [`Allowance::acquire_for`], and names a buffer to which that
 //!   permit is attached. Such an *extension* overtakes the queue, and never waits for a holder that itself waits.
 //! - A holder waits for a client only for a limited time. It releases its permit if [`Allowance::has_waiters`] stays
 //!   true.
 //! - Every wait of a holder of working memory has a time limit.
+//! - A holder waits for another node only while it sends a batch there. If that node has no memory for the batch, it
+//!   soon closes the connection. Receiving goes before sending, so the released memory serves the opposite direction.
+//! - No claim waits only for *passive* holders, which may therefore wait for anything; see
+//!   [`Allowance::try_acquire_passive`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -83,7 +87,13 @@ enum Kind {
     Ordinary,
     /// More memory for the holder with this id.
     Extension(u64),
-    Urgent,
+    /// A batch from a partition's leader.
+    Receive,
+    /// A batch for a follower.
+    Send,
+    /// Memory that was taken without a claim.
+    Forced,
+    Passive,
     /// The working memory of a request, with the id of the holder of its frame, if there is one.
     Working(Option<u64>),
 }
@@ -96,12 +106,19 @@ struct Waiter {
 
 struct Holder {
     bytes: usize,
-    is_working: bool,
+    kind: Kind,
     /// The addresses of the buffer to which the permit is attached; empty if there is none.
     buffer: Range<usize>,
     /// The grant that every cache must confirm before the holder may begin; 0 if it need not wait.
     awaited_grant: u64,
     waker: Option<Waker>,
+}
+
+impl Holder {
+    /// Returns true if this holder takes no turn in the queue of ordinary claims.
+    fn is_working(&self) -> bool {
+        matches!(self.kind, Kind::Working(_) | Kind::Passive)
+    }
 }
 
 #[derive(Default)]
@@ -127,8 +144,7 @@ impl State {
         self.used += bytes;
         self.grants += 1;
         let awaited_grant = if must_await_caches { self.grants } else { 0 };
-        let is_working = matches!(kind, Kind::Working(_));
-        self.holders.insert(id, Holder { bytes, is_working, buffer: 0..0, awaited_grant, waker });
+        self.holders.insert(id, Holder { bytes, kind, buffer: 0..0, awaited_grant, waker });
         self.woken.extend(self.caches.values_mut().filter_map(|cache| cache.waker.take()));
     }
 
@@ -140,24 +156,34 @@ impl State {
         self.caches.values().map(|cache| cache.confirmed_grant).min().unwrap_or(u64::MAX)
     }
 
+    fn passive_bytes(&self) -> usize {
+        self.holders.values().filter(|it| it.kind == Kind::Passive).map(|it| it.bytes).sum()
+    }
+
     /// Returns true if every holder waits for an extension, so that none will release memory.
     fn are_all_holders_waiting(&self) -> bool {
         let parent = |waiter: &Waiter| match waiter.kind {
             Kind::Extension(id) => Some(id),
             Kind::Working(frame) => frame,
-            Kind::Ordinary | Kind::Urgent => None,
+            Kind::Ordinary | Kind::Receive | Kind::Send | Kind::Forced | Kind::Passive => None,
         };
         let overtaking = self.waiters.values().take_while(|waiter| waiter.kind != Kind::Ordinary);
         let parents: BTreeSet<u64> = overtaking.filter_map(parent).collect();
-        self.holders.keys().all(|id| parents.contains(id))
+        self.holders.iter().all(|(id, holder)| holder.kind == Kind::Passive || parents.contains(id))
     }
 
     /// Returns the first waiter that can be granted. An ordinary claim overtakes no other ordinary claim, and no claim
     /// for working memory overtakes another.
     fn next_to_grant(&self, concurrent_bytes: usize, max_bytes: usize) -> Option<QueuePosition> {
+        if self.waiters.is_empty() {
+            return None;
+        }
         let is_stuck = self.are_all_holders_waiting();
-        let working: usize = self.holders.values().filter(|it| it.is_working).map(|it| it.bytes).sum();
-        let is_queue_idle = self.holders.values().all(|it| it.is_working);
+        let is_idle = self.holders.values().all(|it| it.kind == Kind::Passive);
+        let is_receiving = self.waiters.values().any(|waiter| waiter.kind == Kind::Receive);
+        let outside_queue: usize = self.holders.values().filter(|it| it.is_working()).map(|it| it.bytes).sum();
+        let working = outside_queue - self.passive_bytes();
+        let is_queue_idle = self.holders.values().all(Holder::is_working);
         let next_ordinary = self.waiters.values().find(|waiter| waiter.kind == Kind::Ordinary);
         // Otherwise a stream of requests could keep the largest batches from ever fitting.
         let kept_free = next_ordinary.filter(|_| is_queue_idle).map_or(0, |waiter| waiter.bytes);
@@ -167,20 +193,25 @@ impl State {
             let total = self.used.saturating_add(waiter.bytes);
             let is_granted = match waiter.kind {
                 Kind::Ordinary => {
-                    let has_turn = !is_queue_blocked && (total - working <= concurrent_bytes || is_queue_idle);
-                    return (has_turn && (total <= max_bytes || self.holders.is_empty())).then_some(*position);
+                    let has_turn = !is_queue_blocked && (total - outside_queue <= concurrent_bytes || is_queue_idle);
+                    return (has_turn && (total <= max_bytes || is_idle)).then_some(*position);
                 }
                 Kind::Working(frame) => {
                     let has_turn = !is_working_blocked && (working + waiter.bytes <= concurrent_bytes || working == 0);
                     is_working_blocked = true;
                     // The holders of frames release nothing before they get their working memory.
-                    let ends_wait = frame.is_some() && is_stuck || self.holders.is_empty() && kept_free == 0;
+                    let ends_wait = frame.is_some() && is_stuck || is_idle && kept_free == 0;
                     has_turn && total.saturating_add(kept_free) <= max_bytes || ends_wait
                 }
-                Kind::Extension(_) | Kind::Urgent => {
+                Kind::Extension(_) => {
                     is_queue_blocked = true;
                     total <= max_bytes || is_stuck
                 }
+                Kind::Receive | Kind::Send => {
+                    is_queue_blocked = true;
+                    (total <= max_bytes || is_idle) && (waiter.kind == Kind::Receive || !is_receiving)
+                }
+                Kind::Forced | Kind::Passive => unreachable!("forced and passive permits have no claim"),
             };
             if is_granted {
                 return Some(*position);
@@ -260,22 +291,38 @@ impl Allowance {
         self.claim(bytes, ticket, |_| Kind::Ordinary)
     }
 
-    /// Claims `bytes` ahead of the queue, for work that a holder may be waiting for, such as replication. The claim is
-    /// granted as soon as it fits into [`Allowance::max_bytes`]. If `timeout` completes first, it is granted
-    /// regardless, because the holders of two nodes can wait for each other.
-    pub(crate) async fn acquire_urgently(&self, bytes: usize, timeout: impl Future<Output = ()>) -> Permit {
-        let forced = async {
-            timeout.await;
-            self.force(bytes)
-        };
-        futures_lite::future::or(self.claim(bytes, None, |_| Kind::Urgent), forced).await
+    /// Claims `bytes` ahead of the queue, to receive a batch from a partition's leader. The caller must limit the wait,
+    /// and then close the connection, because the holders on two nodes can wait for each other.
+    pub(crate) fn acquire_to_receive(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Receive)
+    }
+
+    /// Claims `bytes` ahead of the queue, to send a batch to a follower. Claims to receive a batch go first.
+    pub(crate) fn acquire_to_send(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Send)
+    }
+
+    /// Takes `bytes` for data whose user may wait for anything, even for another permit. Returns `None` if they do not
+    /// fit now. Such permits share a quarter of the node's memory, and a larger one is the only one.
+    pub(crate) fn try_acquire_passive(&self, bytes: usize) -> Option<Permit> {
+        let id = self.update(|state| {
+            let passive = state.passive_bytes();
+            let has_turn = passive == 0 || passive + bytes <= self.0.node_bytes / CONCURRENT_DIVISOR;
+            let fits = state.used + bytes <= self.max_bytes() || state.holders.is_empty();
+            (has_turn && fits).then(|| {
+                let id = state.next_id();
+                state.hold(id, Kind::Passive, bytes, None, false);
+                id
+            })
+        })?;
+        Some(Permit { allowance: self.clone(), id })
     }
 
     /// Counts `bytes` without waiting. Use this for memory for which the caller already holds another permit.
     pub(crate) fn force(&self, bytes: usize) -> Permit {
         let id = self.update(|state| {
             let id = state.next_id();
-            state.hold(id, Kind::Urgent, bytes, None, false);
+            state.hold(id, Kind::Forced, bytes, None, false);
             id
         });
         Permit { allowance: self.clone(), id }
@@ -486,7 +533,7 @@ impl Drop for CacheWatch {
 
 #[cfg(test)]
 mod tests {
-    use futures_lite::future::{block_on, pending, poll_once};
+    use futures_lite::future::{block_on, poll_once};
 
     use super::*;
     use crate::memory::{Class, MemoryBudget};
@@ -573,17 +620,40 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_claim_keeps_its_place_and_an_urgent_one_overtakes() {
+    fn a_repeated_claim_keeps_its_place_and_replication_overtakes() {
         let allowance = allowance();
         let held = frame(&allowance, 100 * MIB);
         let ticket = allowance.acquire(100 * MIB).ticket();
         let mut later = allowance.acquire(100 * MIB);
         let mut again = allowance.acquire_again(Some(ticket), 100 * MIB);
-        assert!(block_on(poll_once(allowance.acquire_urgently(100 * MIB, pending()))).is_some());
-        assert!(block_on(poll_once(allowance.acquire_urgently(200 * MIB, pending()))).is_none());
-        assert!(block_on(poll_once(allowance.acquire_urgently(200 * MIB, async {}))).is_some());
+        assert!(poll(&mut allowance.acquire_to_receive(100 * MIB)).is_some());
+        assert!(poll(&mut allowance.acquire_to_send(100 * MIB)).is_some());
+        assert!(poll(&mut allowance.acquire_to_receive(200 * MIB)).is_none());
         drop(held);
         assert!(poll(&mut later).is_none() && poll(&mut again).is_some());
+    }
+
+    #[test]
+    fn receiving_a_batch_goes_before_sending_one() {
+        let allowance = allowance();
+        let sent = frame(&allowance, 100 * MIB);
+        let mut receive = allowance.acquire_to_receive(200 * MIB);
+        let mut send = allowance.acquire_to_send(100 * MIB);
+        assert!(poll(&mut receive).is_none() && poll(&mut send).is_none());
+        drop(sent);
+        drop(poll(&mut receive).expect("nothing else is held"));
+        assert!(poll(&mut send).is_some());
+    }
+
+    #[test]
+    fn passive_permits_are_limited_and_block_no_claim() {
+        let allowance = allowance();
+        let _held = allowance.try_acquire_passive(40 * MIB).expect("the allowance is unused");
+        assert!(allowance.try_acquire_passive(40 * MIB).is_none());
+        let batch = frame(&allowance, allowance.max_bytes());
+        assert!(allowance.try_acquire_passive(MIB).is_none());
+        drop(batch);
+        assert!(allowance.try_acquire_passive(MIB).is_some());
     }
 
     #[test]

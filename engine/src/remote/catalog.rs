@@ -1,34 +1,64 @@
 //! Loads manifests, pages and indexes, and caches them by name. Objects never change, so an entry is never stale.
+//!
+//! Invariant: an object's memory is reserved before the object is read, and stays reserved while anything uses the
+//! result. It comes from the cache if possible, and otherwise from the node's allowance.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::rc::Rc;
+use std::time::Duration;
 
-use super::client::{LARGE_OBJECT_BYTES, StoreClient};
+use super::client::StoreClient;
 use super::index::{ObjectIndex, parse_state};
 use super::manifest::{Checksum, Entry, Manifest, unseal};
 use super::memory::{MemoryPool, PoolMemory};
 use super::names::{self, RoundId};
 use super::validation::{Checked, MALFORMED, corrupt};
-use crate::io::local::FifoLock;
 use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
-use crate::memory::MemoryBudget;
+use crate::memory::{MemoryBudget, Permit};
 use crate::metadata::remote::RemotePointer;
 
 /// The cache's size, in 64ths of the core's memory.
 const CACHE_SHARES: usize = 1;
 /// The memory of a cache entry, besides its contents.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
+/// The memory for reading and parsing an object, as a multiple of its size.
+const LOAD_FACTOR: usize = 3;
+/// How long a load waits for memory before it fails. The caller may hold another object, so the wait must end.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The memory of a loaded object, released on drop.
+#[derive(Default)]
+pub(crate) struct ObjectMemory {
+    of_cache: Option<PoolMemory>,
+    _permit: Option<Permit>,
+}
+
+/// The contents of an object, with their memory.
+#[derive(Default)]
+pub(crate) struct Loaded<T> {
+    pub(crate) value: T,
+    pub(crate) memory: ObjectMemory,
+}
+
+impl<T> Deref for Loaded<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
 
 struct Cached {
     value: Rc<dyn Any>,
     /// The entry that the value was validated against. Another manifest may describe the same name differently.
     entry: Entry,
     last_use: u64,
-    _memory: PoolMemory,
 }
 
 pub(crate) struct Catalog {
@@ -36,8 +66,6 @@ pub(crate) struct Catalog {
     pool: Rc<MemoryPool>,
     cached: RefCell<BTreeMap<String, Cached>>,
     uses: Cell<u64>,
-    /// Lets one large object be loaded at a time.
-    large_load: FifoLock,
 }
 
 impl Catalog {
@@ -47,12 +75,15 @@ impl Catalog {
             pool: MemoryPool::new(budget, CACHE_SHARES),
             cached: RefCell::default(),
             uses: Cell::new(0),
-            large_load: FifoLock::default(),
         })
     }
 
     /// Returns the manifest that `pointer` names, or an empty one if it names none.
-    pub(crate) async fn manifest(&self, id: PartitionId, pointer: &RemotePointer) -> Result<Rc<Manifest>, StoreError> {
+    pub(crate) async fn manifest(
+        &self,
+        id: PartitionId,
+        pointer: &RemotePointer,
+    ) -> Result<Rc<Loaded<Manifest>>, StoreError> {
         if pointer.manifest_bytes == 0 {
             return Ok(Rc::default());
         }
@@ -70,16 +101,21 @@ impl Catalog {
     }
 
     /// Returns the objects of `page`.
-    pub(crate) async fn page(&self, id: PartitionId, page: &Entry) -> Result<Rc<Vec<Entry>>, StoreError> {
+    pub(crate) async fn page(&self, id: PartitionId, page: &Entry) -> Result<Rc<Loaded<Vec<Entry>>>, StoreError> {
         self.load(&names::page(id, &page.stem), page, Entry::parse_page).await
     }
 
-    pub(crate) async fn index(&self, id: PartitionId, object: &Entry) -> Result<Rc<ObjectIndex>, StoreError> {
+    pub(crate) async fn index(&self, id: PartitionId, object: &Entry) -> Result<Rc<Loaded<ObjectIndex>>, StoreError> {
         self.load(&names::index(id, &object.stem), object, |object, bytes| ObjectIndex::parse(bytes, object)).await
     }
 
     /// Returns the log state at the end of `object`. `end_epoch` is the leader epoch at the end of the remote tier.
-    pub(crate) async fn state(&self, id: PartitionId, object: &Entry, end_epoch: i32) -> Result<LogState, StoreError> {
+    pub(crate) async fn state(
+        &self,
+        id: PartitionId,
+        object: &Entry,
+        end_epoch: i32,
+    ) -> Result<Loaded<LogState>, StoreError> {
         let entry = object.clone();
         let max_bytes = self.client.max_parsed_bytes();
         let parse = move |bytes: &[u8]| parse_state(bytes, &entry, end_epoch, max_bytes);
@@ -127,9 +163,49 @@ impl Catalog {
         position: u32,
         piece: Checksum,
         parse: impl FnOnce(&[u8]) -> Checked<T> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let _turn = if piece.bytes as usize > LARGE_OBJECT_BYTES { Some(self.large_load.lock().await) } else { None };
-        self.client.get_parsed(name, position, piece, parse).await
+    ) -> Result<Loaded<T>, StoreError> {
+        // A larger object is refused without being read.
+        let bytes = Some(piece.bytes as usize).filter(|bytes| *bytes <= self.client.max_parsed_bytes());
+        let memory = self.reserve(name, bytes.unwrap_or(0)).await?;
+        Ok(Loaded { value: self.client.get_parsed(name, position, piece, parse).await?, memory })
+    }
+
+    /// Waits for the memory of the object `name`, which has `bytes`.
+    async fn reserve(&self, name: &str, bytes: usize) -> Result<ObjectMemory, StoreError> {
+        let io = self.client.io();
+        let budget = self.pool.budget();
+        let deadline = io.now() + MAX_MEMORY_WAIT;
+        loop {
+            if bytes <= budget.oversized_bytes()
+                && let Some(memory) = self.reserve_in_cache(bytes + ENTRY_OVERHEAD_BYTES)
+            {
+                return Ok(ObjectMemory { of_cache: Some(memory), _permit: None });
+            }
+            if let Some(permit) = budget.allowance().try_acquire_passive(LOAD_FACTOR * bytes + ENTRY_OVERHEAD_BYTES) {
+                return Ok(ObjectMemory { of_cache: None, _permit: Some(permit) });
+            }
+            if io.now() >= deadline {
+                let problem = format!("no memory to read {name}, which has {bytes} bytes; raise --memory");
+                return Err(StoreError::new(StoreErrorKind::Unavailable, problem));
+            }
+            io.sleep(MEMORY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `None` if the objects that are in use leave less than `bytes` of the cache.
+    fn reserve_in_cache(&self, bytes: usize) -> Option<PoolMemory> {
+        let mut cached = self.cached.borrow_mut();
+        let is_unused = |it: &Cached| Rc::strong_count(&it.value) == 1;
+        loop {
+            if let Some(memory) = self.pool.try_reserve(bytes) {
+                return Some(memory);
+            }
+            // Evict the older half at once, so that the cost of the scan is shared by many loads.
+            let mut uses: Vec<u64> = cached.values().filter(|it| is_unused(it)).map(|it| it.last_use).collect();
+            let middle = uses.len().checked_sub(1)? / 2;
+            let median = *uses.select_nth_unstable(middle).1;
+            cached.retain(|_, it| it.last_use > median || !is_unused(it));
+        }
     }
 
     /// Returns the object `name`, whose checksum is the `index` of `entry`.
@@ -138,7 +214,7 @@ impl Catalog {
         name: &str,
         entry: &Entry,
         parse: impl FnOnce(&Entry, &[u8]) -> Checked<T> + Send + 'static,
-    ) -> Result<Rc<T>, StoreError> {
+    ) -> Result<Rc<Loaded<T>>, StoreError> {
         let last_use = self.uses.replace(self.uses.get() + 1);
         if let Some(cached) = self.cached.borrow_mut().get_mut(name).filter(|cached| cached.entry == *entry) {
             cached.last_use = last_use;
@@ -147,19 +223,64 @@ impl Catalog {
         let checksum = entry.index;
         let own_entry = entry.clone();
         let value = Rc::new(self.get(name, 0, checksum, move |bytes| parse(&own_entry, bytes)).await?);
-        let mut cached = self.cached.borrow_mut();
-        let memory = loop {
-            if let Some(memory) = self.pool.try_reserve(checksum.bytes as usize + ENTRY_OVERHEAD_BYTES) {
-                break memory;
-            }
-            // Evict the older half at once, so that the cost of the scan is shared by many loads.
-            let mut uses: Vec<u64> = cached.values().map(|it| it.last_use).collect();
-            let middle = uses.len() / 2;
-            let median = *uses.select_nth_unstable(middle).1;
-            cached.retain(|_, it| it.last_use > median);
-        };
-        cached
-            .insert(name.to_owned(), Cached { value: value.clone(), entry: entry.clone(), last_use, _memory: memory });
+        if value.memory.of_cache.is_some() {
+            let cached = Cached { value: value.clone(), entry: entry.clone(), last_use };
+            self.cached.borrow_mut().insert(name.to_owned(), cached);
+        }
         Ok(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::io::Io;
+    use crate::io::sim::store::SimStore;
+    use crate::io::sim::{Faults, World};
+    use crate::protocol::Uuid;
+    use crate::remote::index::RemoteChecksumRange;
+
+    const MEMORY_BYTES: usize = 64 << 20;
+
+    /// Holds the indexes of as many partitions as the catalog returns. Each index has `ranges` checksum ranges.
+    async fn hold_indexes(io: Io, ranges: u32) {
+        let range = |number: u32| {
+            let from = i64::from(number);
+            RemoteChecksumRange { from, to: from + 1, part: 0, position: number, length: 1, crc: 0, max_timestamp: 0 }
+        };
+        let encoded = ObjectIndex { ranges: (0..ranges).map(range).collect(), aborted: Vec::new() }.encode();
+        let index = Checksum::of(&encoded);
+        let object = Entry { to: ranges.into(), bytes: ranges.into(), parts: 1, index, ..Entry::default() };
+        let store = SimStore::default();
+        let budget = MemoryBudget::new(MEMORY_BYTES as u64);
+        let client = StoreClient::new(&io, Some(Arc::new(store.clone())), Default::default(), &budget, 1, |_| ());
+        let catalog = Catalog::new(&client, &budget);
+        let load = async |partition: usize| {
+            let id = PartitionId { topic_id: Uuid::default(), partition: partition as i32 };
+            store.with_objects(io.now(), |objects| objects.insert(names::index(id, &object.stem), encoded.clone()));
+            catalog.index(id, &object).await
+        };
+        let mut held = Vec::new();
+        let error = loop {
+            match load(held.len()).await {
+                Ok(index) => held.push(index),
+                Err(error) => break error,
+            }
+            assert!(held.len() * encoded.len() <= MEMORY_BYTES / 4, "{} indexes are in memory", held.len());
+        };
+        assert_eq!(error.kind, StoreErrorKind::Unavailable, "{error}");
+        let refused = held.len();
+        drop(held);
+        assert!(load(refused).await.is_ok(), "the memory is free again");
+    }
+
+    #[test]
+    fn indexes_that_are_in_use_stay_within_the_memory() {
+        for ranges in [5_000, 100_000] {
+            let world = World::new(1, Faults::none());
+            world.block_on(world.add_node(), async move |io: Io| hold_indexes(io, ranges).await);
+        }
     }
 }

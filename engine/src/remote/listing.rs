@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Loaded};
 use super::client::StoreClient;
 use super::manifest::{Entry, Manifest};
 use super::names;
@@ -106,7 +106,7 @@ pub(crate) struct NameLookup<'a> {
     id: PartitionId,
     manifest: &'a Manifest,
     /// The objects of the last page that was needed.
-    page: Rc<Vec<Entry>>,
+    page: Rc<Loaded<Vec<Entry>>>,
 }
 
 impl<'a> NameLookup<'a> {
@@ -124,7 +124,7 @@ impl<'a> NameLookup<'a> {
                 if self.page.first().is_none_or(|first| first.from != page.from) {
                     self.page = self.catalog.page(self.id, page).await?;
                 }
-                &*self.page
+                &self.page.value
             }
         };
         Ok(covering(objects, offset).is_some_and(|object| object.has_name(self.id, name)))

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::backoff::Backoff;
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Loaded};
 use super::client::StoreClient;
 use super::index::{ObjectIndex, RemoteChecksumRange};
 use super::manifest::Entry;
@@ -487,7 +487,7 @@ impl RemoteReader {
     }
 
     /// Returns the object that covers the offset of `key`, and its index, which has a range for that offset.
-    async fn locate(&self, key: Key, pointer: &RemotePointer) -> Result<(Entry, Rc<ObjectIndex>), StoreError> {
+    async fn locate(&self, key: Key, pointer: &RemotePointer) -> Result<(Entry, Rc<Loaded<ObjectIndex>>), StoreError> {
         let object = self.catalog.object_at(key.0, pointer, key.2).await?;
         let index = self.catalog.index(key.0, &object).await?;
         Ok((object, index))

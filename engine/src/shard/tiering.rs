@@ -30,7 +30,7 @@ use crate::log::partition::remote::RemoteRange;
 use crate::metadata::MetadataImage;
 use crate::metadata::remote::RemotePointer;
 use crate::protocol::ErrorCode;
-use crate::remote::catalog::Catalog;
+use crate::remote::catalog::{Catalog, Loaded};
 use crate::remote::client::StoreClient;
 use crate::remote::reader::{RemoteReader, StoreCheck};
 
@@ -246,9 +246,13 @@ impl RemoteTier {
     }
 
     /// Loads the log state at the end of the partition's remote tier, from which a log can resume (TS16).
-    pub(super) async fn state_at_end(&self, id: PartitionId, pointer: &RemotePointer) -> Result<LogState, StoreError> {
+    pub(super) async fn state_at_end(
+        &self,
+        id: PartitionId,
+        pointer: &RemotePointer,
+    ) -> Result<Loaded<LogState>, StoreError> {
         if !pointer.has_records() {
-            return Ok(LogState::default());
+            return Ok(Loaded::default());
         }
         let object = self.catalog.object_at(id, pointer, pointer.end - 1).await?;
         self.catalog.state(id, &object, pointer.end_epoch).await

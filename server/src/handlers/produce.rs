@@ -370,7 +370,15 @@ fn are_few_and_distinct<'a, T, K: PartialEq>(items: &'a [T], key: impl Fn(&'a T)
 
 impl InFlightProduce {
     /// Combines a request with the progress that [`try_start`] returned for it.
-    pub fn new(broker: &Rc<Broker>, context: RequestContext, progress: ProduceProgress) -> InFlightProduce {
+    ///
+    /// An oversized frame is freed as soon as its batches are appended. If it stayed until the followers have them, two
+    /// brokers could each hold the memory that the other one's batch needs.
+    pub fn new(broker: &Rc<Broker>, mut context: RequestContext, mut progress: ProduceProgress) -> InFlightProduce {
+        let oversized_bytes = broker.core.memory_budget().oversized_bytes();
+        let name_bytes = || progress.topics.iter().map(|topic| topic.name.len()).sum::<usize>();
+        if context.size() > oversized_bytes && name_bytes() <= oversized_bytes / 2 {
+            context.keep_only(progress.topics.iter_mut().map(|topic| &mut topic.name));
+        }
         InFlightProduce { broker: broker.clone(), context, progress }
     }
 

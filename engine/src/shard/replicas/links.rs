@@ -495,15 +495,37 @@ impl Shard {
 
     /// Counts a frame of `bytes` from a leader while it is received and appended. An oversized frame waits for a
     /// permit, which also covers the journal's copy.
-    async fn reserve_frame(&self, bytes: usize) -> (Reservation, Option<Permit>) {
+    ///
+    /// # Errors
+    /// If the permit is not granted in time. The leader sends the frame's batches again on the next connection.
+    async fn reserve_frame(&self, leader: i32, bytes: usize) -> io::Result<(Reservation, Option<Permit>)> {
         let budget = &self.context.memory_budget;
         let mut reservation = budget.empty_reservation(memory::Class::Connections);
         if bytes <= budget.oversized_bytes() {
             reservation.force_resize(bytes);
-            return (reservation, None);
+            return Ok((reservation, None));
         }
-        let timeout = self.context.io.sleep(MAX_REPLICATION_MEMORY_WAIT);
-        (reservation, Some(budget.allowance().acquire_urgently(2 * bytes, timeout).await))
+        let io = &self.context.io;
+        // Of two nodes that wait for each other, only one should close its connection.
+        let wait = MAX_REPLICATION_MEMORY_WAIT * (50 + (io.random_u64() % 51) as u32) / 100;
+        let timeout = async {
+            io.sleep(wait).await;
+            None
+        };
+        let mut claim = budget.allowance().acquire_to_receive(2 * bytes);
+        if let Some(permit) = or(async { Some((&mut claim).await) }, timeout).await {
+            return Ok((reservation, Some(permit)));
+        }
+        if claim.is_granted() {
+            return Ok((reservation, Some(claim.await)));
+        }
+        tracing::warn!(
+            leader,
+            bytes,
+            "this follower has no memory for a very large batch now, so it closes the replication connection and the \
+             leader sends the batch again; raise --memory if this is frequent"
+        );
+        Err(io::ErrorKind::OutOfMemory.into())
     }
 
     async fn read_leader_link(self: &Rc<Shard>, leader_link: &Rc<LeaderLink>, stream: &Stream) -> io::Result<()> {
@@ -517,7 +539,7 @@ impl Shard {
             if header.body_bytes == 0 {
                 continue;
             }
-            let _memory = self.reserve_frame(header.body_bytes).await;
+            let _memory = self.reserve_frame(leader_link.broker(), header.body_bytes).await?;
             match reader.read_message(&header).await? {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {

@@ -149,7 +149,7 @@ impl Shard {
                     "this replica is missing records that were uploaded or deleted; it discards its log and leads from \
                      the end of the remote tier"
                 );
-                self.empty_log(log, start, state).await
+                self.empty_log(log, start, state.value).await
             }
             LogReset::Inherit(bounds) => {
                 log.borrow_mut().set_bounds(bounds);

@@ -184,7 +184,7 @@ impl Leadership {
     ) -> Result<(RemotePointer, Bytes, Vec<String>), RoundError> {
         let id = self.id;
         let remote = &self.remote;
-        let mut manifest = Manifest::clone(&*remote.catalog.manifest(id, pointer).await?);
+        let mut manifest = remote.catalog.manifest(id, pointer).await?.value.clone();
         let image = self.context.image();
         let is_applied = self.log.borrow().remote() == super::remote_range(&image, id);
         let topic =

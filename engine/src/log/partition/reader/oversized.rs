@@ -9,7 +9,7 @@ use futures_lite::future::or;
 
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{BYTES_PER_COST, File, Io, YieldBudget};
-use crate::limits::{DISK_READ_BYTES, MAX_REPLICATION_MEMORY_WAIT};
+use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::memory::{MemoryBudget, Permit, Ticket};
@@ -52,9 +52,7 @@ impl OversizedReads {
         let allowance = memory.allowance();
         let mut claim = match wait_policy {
             WaitPolicy::Unlimited => return Some(allowance.acquire(bytes).await),
-            WaitPolicy::Urgent => {
-                return Some(allowance.acquire_urgently(bytes, io.sleep(MAX_REPLICATION_MEMORY_WAIT)).await);
-            }
+            WaitPolicy::Urgent => return Some(allowance.acquire_to_send(bytes).await),
             WaitPolicy::Brief => allowance.acquire_again(self.tickets.borrow_mut().remove(&position), bytes),
         };
         let timeout = async {

@@ -129,7 +129,7 @@ async fn verify_startup(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, r
                 "this copy of the checkpoint is corrupt; the next startup rebuilds it from the other copy",
             ));
         }
-        let scan = recovery::read_journal(io, &root, number, None).await?;
+        let scan = recovery::read_journal(io, &root, number, None, None).await?;
         let corrupt = scan.corrupt_groups();
         if corrupt > 0 {
             report(

@@ -50,8 +50,8 @@ const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A message between the cores of a node.
 pub enum Message {
     /// Asks a shard to read these journals (write-ahead logs) at startup. Each is given as
-    /// `(data or journal directory, journal number)`.
-    ReadJournals(Vec<(PathBuf, usize)>),
+    /// `(data or journal directory, journal number)`. The shard joins the node's allowance first.
+    ReadJournals(Vec<(PathBuf, usize)>, Allowance),
     /// Startup: the contents of the journals that a shard read, or the error.
     JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
@@ -147,7 +147,6 @@ pub struct ShardRecovery {
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
-    pub(super) allowance: Allowance,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }
@@ -608,7 +607,7 @@ impl Core {
             Message::Stream(peer, stream) => {
                 self.io().spawn(Class::Replication, self.shard().serve_leader_link(peer, self.io().adopt(stream)));
             }
-            Message::ReadJournals(_)
+            Message::ReadJournals(..)
             | Message::JournalsRead(_)
             | Message::Start(_)
             | Message::Adopted(_)

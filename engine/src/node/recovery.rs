@@ -44,7 +44,8 @@ impl Core {
         let mut early = VecDeque::new();
         let start = loop {
             match self.next_startup_message(&mut early).await {
-                Message::ReadJournals(journals) => {
+                Message::ReadJournals(journals, allowance) => {
+                    self.0.memory_budget.join(allowance, self.0.config.shards);
                     let read = self.read_journals(journals).await;
                     self.send(metadata, Message::JournalsRead(read));
                 }
@@ -96,7 +97,8 @@ impl Core {
         for (data_dir, number) in journals {
             let data_dir = data_dir.as_path();
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
-            let read = recovery::read_journal(&self.0.io, &root, number, Some(&quarantine)).await;
+            let read =
+                recovery::read_journal(&self.0.io, &root, number, Some(&quarantine), Some(&self.0.memory_budget)).await;
             readings
                 .push(read.map_err(StartError::io_at("cannot read the journal in", &journal_dir(data_dir, number)))?);
         }
@@ -146,7 +148,6 @@ impl Core {
     async fn adopt_into(&self, start: ShardRecovery, dir: PathBuf) -> io::Result<()> {
         let (io, config) = (&self.0.io, &self.0.config);
         assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
-        self.0.memory_budget.join(start.allowance, config.shards);
         let hung_disks = HungDisks::new(io, &config.data_dirs, config.journal_base(io.core()), start.disk_reports);
         let known = start.journal;
         let max_file_bytes = config.max_journal_file_bytes();

@@ -270,8 +270,9 @@ impl Core {
                 .map_err(StartError::io_at("cannot list the journals in", &root))?;
             numbers.into_iter().for_each(|number| parts[number % self.shards()].push((data_dir.clone(), number)));
         }
+        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * self.shards() as u64));
         for (shard, journals) in parts.into_iter().enumerate() {
-            self.send(shard, Message::ReadJournals(journals));
+            self.send(shard, Message::ReadJournals(journals, allowance.clone()));
         }
         let (mut readings, mut early) = (Vec::new(), VecDeque::new());
         let mut result = Ok(());
@@ -333,7 +334,6 @@ impl Core {
         };
         let node_events = Arc::new(NodeEvents::default());
         let rate_limiters = Arc::new(NodeRateLimiters::default());
-        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * self.shards() as u64));
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let start = |shard| ShardRecovery {
@@ -347,7 +347,6 @@ impl Core {
             sender,
             node_events: node_events.clone(),
             rate_limiters: rate_limiters.clone(),
-            allowance: allowance.clone(),
             disk_reports: disk_reports.clone(),
             trash: trash.clone(),
         };

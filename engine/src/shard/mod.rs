@@ -360,7 +360,8 @@ impl Shard {
         io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.context.io).await });
         let shard = self.clone();
         io.spawn(Class::Background, async move {
-            let shrink = shard.store.tails.yield_to_allowance(|| shard.housekeeper.wake());
+            let needs_checkpoint = || shard.housekeeper.needs_checkpoint_for_memory();
+            let shrink = shard.store.tails.yield_to_allowance(needs_checkpoint, || shard.housekeeper.wake());
             futures_lite::future::or(shard.housekeeper.run_housekeeping(), shrink).await
         });
         io.spawn(Class::Background, self.removal.clone().delete_pending());

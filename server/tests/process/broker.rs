@@ -68,9 +68,16 @@ impl Exited {
 
 /// Returns the base command for a one-core broker. Flags added later cannot override these.
 pub(crate) fn command(folder: &Folder) -> Command {
+    let mut command = unsized_command(folder);
+    command.args(["--memory", "64MiB", "--journal", "16MiB"]);
+    command
+}
+
+/// Like [`command`], but without `--memory` and `--journal`.
+pub(crate) fn unsized_command(folder: &Folder) -> Command {
     let core = engine::io::uring::inherited_cpus()[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
-    command.args(["--cores", &core.to_string(), "--memory", "64MiB", "--journal", "16MiB", "--data-dir"]);
+    command.args(["--cores", &core.to_string(), "--data-dir"]);
     command.arg(folder.data()).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());
     command
 }

@@ -19,7 +19,7 @@ use engine::protocol::messages::metadata::MetadataRequest;
 use engine::protocol::{ApiKey, ErrorCode};
 use serde_json::Value;
 
-use crate::broker::{Folder, await_some, command, listening, terminate};
+use crate::broker::{Folder, await_some, command, listening, terminate, unsized_command};
 use crate::budgets::large_batch_costs;
 use crate::cli::Cli;
 use crate::client::{Client, TOPIC};
@@ -74,7 +74,8 @@ impl Cluster {
 
     pub(crate) fn start(&mut self, number: u8, flags: &[&str]) {
         let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
-        let mut command = command(&self.folders[number as usize]);
+        let folder = &self.folders[number as usize];
+        let mut command = if flags.contains(&"--memory") { unsized_command(folder) } else { command(folder) };
         let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
         command.args(["--http", "127.0.0.1:0"]).args(flags);
         if !flags.contains(&"--listen") {

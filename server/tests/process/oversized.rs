@@ -28,18 +28,30 @@ const ZSTD_BLOCK_BYTES: usize = 128 << 10;
 /// A broker with the topic `t`, which has one partition for each client and accepts any batch size.
 struct Node {
     broker: Broker,
+    command: Command,
     clients: i32,
     memory_bytes: usize,
-    _folder: Folder,
+    folder: Folder,
 }
 
 impl Node {
     fn start(name: &str, shards: usize, memory_mib: usize, clients: i32, configs: &[(&str, &str)]) -> Node {
+        Node::start_with(&[], name, shards, memory_mib, clients, configs)
+    }
+
+    fn start_with(
+        flags: &[&str],
+        name: &str,
+        shards: usize,
+        memory_mib: usize,
+        clients: i32,
+        configs: &[(&str, &str)],
+    ) -> Node {
         let folder = Folder::new(name);
         let cpus = inherited_cpus();
         let cores: Vec<String> = cpus.iter().cycle().take(shards).map(usize::to_string).collect();
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
-        command.args(["--cores", &cores.join(","), "--memory", &format!("{memory_mib}MiB")]);
+        command.args(["--cores", &cores.join(","), "--memory", &format!("{memory_mib}MiB")]).args(flags);
         command.args(["--listen", "127.0.0.1:0", "--http", "off", "--data-dir"]).arg(folder.data());
         command.env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());
         let broker = Broker::spawn(&folder, &mut command).expect("the broker starts");
@@ -54,7 +66,7 @@ impl Node {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        let node = Node { broker, clients, memory_bytes: memory_mib * MIB, _folder: folder };
+        let node = Node { broker, command, clients, memory_bytes: memory_mib * MIB, folder };
         let created = node.client(0).request(&request, 7, |it: CreateTopicsResponse<'_>| it.topics[0].error_code);
         assert_eq!(created.expect("the broker responds"), 0);
         node
@@ -75,15 +87,25 @@ impl Node {
                 scope.spawn(move || action(&mut client));
             }
         });
-        let status = fs::read_to_string(format!("/proc/{}/status", self.broker.id())).expect("the process runs");
-        let bytes = |name: &str| {
-            let kib = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-            kib.and_then(|kib| kib.parse::<usize>().ok()).expect("the process status has the field") << 10
-        };
-        let peak = bytes("VmHWM:") - bytes("RssFile:").saturating_sub(CODE_BYTES);
+        let peak = peak_bytes(self.broker.id());
         println!("{what}: a peak of {} MiB", peak / MIB);
         assert!(peak <= self.memory_bytes, "{what}: a peak of {} MiB\n{}", peak / MIB, self.broker.log());
     }
+
+    fn kill_and_restart(mut self) -> Node {
+        drop(self.broker);
+        Node { broker: Broker::spawn(&self.folder, &mut self.command).expect("the broker restarts"), ..self }
+    }
+}
+
+/// Returns the peak resident size of a process, as if its code had the size of a release build.
+fn peak_bytes(process: u32) -> usize {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("the process runs");
+    let bytes = |name: &str| {
+        let kib = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+        kib.and_then(|kib| kib.parse::<usize>().ok()).expect("the process status has the field") << 10
+    };
+    bytes("VmHWM:") - bytes("RssFile:").saturating_sub(CODE_BYTES)
 }
 
 fn plain_batch(value_bytes: usize) -> Vec<u8> {
@@ -176,11 +198,21 @@ fn a_large_request_gets_the_window_for_its_own_lookup() {
 }
 
 #[test]
-fn largest_batch_is_produced_and_fetched_on_every_core() {
+fn largest_batch_is_produced_recovered_and_fetched_on_every_core() {
     let node = Node::start("largest-batch", 4, 256, 4, &[("message.timestamp.type", "LogAppendTime")]);
     let largest = plain_batch(LARGEST_VALUE_BYTES);
     node.on_all("produce", |client| produce(client, &largest));
-    node.on_all("fetch", |client| assert_eq!(fetch_first(client), largest.len()));
+    let node = node.kill_and_restart();
+    node.on_all("recovery and fetch", |client| assert_eq!(fetch_first(client), largest.len()));
+}
+
+#[test]
+fn cores_take_turns_to_recover_large_batches() {
+    // The batches fit into ordinary journal files, and are too small to force a checkpoint by their size alone.
+    let node = Node::start_with(&["--journal", "1GiB"], "large-recovery", 4, 128, 4, &[]);
+    let batch = plain_batch(15 * MIB + MIB / 2);
+    node.on_all("produce", |client| produce(client, &batch));
+    node.kill_and_restart().on_all("recovery and fetch", |client| assert_eq!(fetch_first(client), batch.len()));
 }
 
 #[test]
@@ -232,16 +264,17 @@ fn stalled_clients_lose_their_turn() {
 }
 
 #[test]
-fn brokers_that_replicate_to_each_other_do_not_deadlock() {
+fn brokers_that_replicate_to_each_other_stay_within_memory() {
     let mut cluster = Cluster::new(231, &[0, 1, 2]);
-    (0..3).for_each(|number| cluster.start(number, &[]));
+    (0..3).for_each(|number| cluster.start(number, &["--memory", "256MiB"]));
     (0..3).for_each(|number| cluster.await_ready(number));
-    cluster.cli(0).ok("topic create t --partitions 3 --replicas 3 -c max.message.bytes=20000000");
-    let batch = plain_batch(12 * MIB);
+    cluster
+        .cli(0)
+        .ok("topic create t --partitions 3 --replicas 3 -c max.message.bytes=104857600 -c min.insync.replicas=3");
     let addresses = [0, 1, 2].map(|number| cluster.client_address(number));
-    let produce_on = |number: usize| {
+    let produce_on = |number: usize, batch: &[u8]| {
         let mut client = Client::connect(addresses[number]).expect("the broker listens");
-        client.set_timeout(std::time::Duration::from_mins(1));
+        client.set_timeout(std::time::Duration::from_mins(3));
         await_some("a partition that the broker leads", || {
             (0..3).find(|partition| {
                 client.partition = *partition;
@@ -249,8 +282,17 @@ fn brokers_that_replicate_to_each_other_do_not_deadlock() {
             })
         });
         await_some("the batch to be committed", || {
-            (client.produce_batch(batch.clone()).expect("the broker responds").0 == 0).then_some(())
+            (client.produce_batch(batch.to_vec()).expect("the broker responds").0 == 0).then_some(())
         });
     };
-    thread::scope(|scope| (0..3).for_each(|number| drop(scope.spawn(move || produce_on(number)))));
+    // A broker can receive a batch of the first size while it holds its own, but not one of the second size.
+    for batch in [60 * MIB, 80 * MIB].map(plain_batch) {
+        let produce = &|number| produce_on(number, &batch);
+        thread::scope(|scope| (0..3).for_each(|number| drop(scope.spawn(move || produce(number)))));
+        for (number, node) in &cluster.nodes {
+            let peak = peak_bytes(node.id());
+            println!("batches of {} MiB: a peak of {} MiB", batch.len() / MIB, peak / MIB);
+            assert!(peak <= 256 * MIB, "node {number} has a peak of {} MiB", peak / MIB);
+        }
+    }
 }

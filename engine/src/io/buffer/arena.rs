@@ -37,7 +37,7 @@ struct Block {
     buffer: Buffer,
     number: u64,
     /// Counts an oversized block against the node's allowance, whichever code keeps the block alive.
-    _permit: Option<Permit>,
+    permit: Option<Permit>,
 }
 
 impl Block {
@@ -68,6 +68,8 @@ struct Inner {
     /// holds no memory.
     partly_used: RefCell<Vec<(Weak<Block>, Range<usize>)>>,
     budget: RefCell<Option<MemoryBudget>>,
+    /// The oversized blocks that no checkpoint covers yet. Recovery would load their batches, so they keep their permits.
+    oversized: RefCell<Vec<Arc<Block>>>,
 }
 
 impl Arena {
@@ -80,6 +82,7 @@ impl Arena {
             next_number: Cell::new(0),
             partly_used: RefCell::default(),
             budget: RefCell::default(),
+            oversized: RefCell::default(),
         }))
     }
 
@@ -87,6 +90,18 @@ impl Arena {
     /// so a writer should hold a permit until it has taken its region.
     pub(crate) fn count_in(&self, budget: &MemoryBudget) {
         self.0.budget.replace(Some(budget.clone()));
+    }
+
+    /// Returns the numbers of the oversized blocks that nothing refers to any more. Their batches are in segments, so a
+    /// checkpoint that starts now covers them.
+    pub(crate) fn unused_oversized(&self) -> Vec<u64> {
+        let oversized = self.0.oversized.borrow();
+        oversized.iter().filter(|block| Arc::strong_count(block) == 1).map(|block| block.number).collect()
+    }
+
+    /// Frees the oversized blocks with the given `numbers`, whose batches a durable checkpoint covers.
+    pub(crate) fn free_oversized(&self, numbers: &[u64]) {
+        self.0.oversized.borrow_mut().retain(|block| !numbers.contains(&block.number));
     }
 
     /// Returns the size of an ordinary block in bytes.
@@ -113,7 +128,10 @@ impl Arena {
             permit.cover(start..start + buffer.capacity);
             permit
         });
-        let block = Arc::new(Block { buffer, number, _permit: permit });
+        let block = Arc::new(Block { buffer, number, permit });
+        if block.permit.is_some() {
+            self.0.oversized.borrow_mut().push(block.clone());
+        }
         Region { arena: self.clone(), block, start: 0, len: 0, shared: None }
     }
 }

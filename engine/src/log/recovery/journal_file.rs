@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 
@@ -16,6 +17,7 @@ use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
 use crate::log::journal::commit_group::{CommitGroup, FILE_GROUPS_START, FileHeader, Lineage};
+use crate::memory::{MemoryBudget, Permit};
 
 /// Pads `bytes` with zeros to a multiple of the block size. Journal writes are padded the same way on disk. If a
 /// truncated file has lost only that padding, this makes its last write readable again.
@@ -40,6 +42,33 @@ pub(super) struct JournalFile {
     proven_synced: Cell<Option<u64>>,
 }
 
+/// Makes the scans of journals with oversized commit groups take turns in the node's allowance. One scan has one
+/// permit for all its files, so it never waits while it holds one.
+#[derive(Default)]
+pub(super) struct ScanMemory {
+    /// `None` outside a broker, where journals are read one after another.
+    budget: Option<MemoryBudget>,
+    /// The largest read that the permit covers, in bytes, and the permit.
+    held: RefCell<Option<(usize, Permit)>>,
+}
+
+impl ScanMemory {
+    pub(super) fn new(budget: Option<&MemoryBudget>) -> Rc<ScanMemory> {
+        Rc::new(ScanMemory { budget: budget.cloned(), held: RefCell::default() })
+    }
+
+    /// Waits for the memory to read `bytes` and to copy the entries in them.
+    async fn reserve(&self, bytes: usize) {
+        let is_oversized = |budget: &&MemoryBudget| bytes > budget.oversized_bytes().max(JOURNAL_READ_BYTES);
+        let Some(budget) = self.budget.as_ref().filter(is_oversized) else { return };
+        if self.held.borrow().as_ref().is_none_or(|(covered, _)| *covered < bytes) {
+            self.held.take();
+            let permit = budget.allowance().acquire(2 * bytes).await;
+            self.held.replace(Some((bytes, permit)));
+        }
+    }
+}
+
 /// A buffered reader for one journal file that tolerates unreadable blocks.
 pub(super) struct WindowedReader {
     io: Io,
@@ -53,11 +82,12 @@ pub(super) struct WindowedReader {
     /// Positions of the blocks that failed to read. Reads return zeros for them.
     unreadable: RefCell<BTreeSet<usize>>,
     bytes_read: Cell<u64>,
+    memory: Rc<ScanMemory>,
 }
 
 impl WindowedReader {
     /// Creates a reader for the file at `path`, which is `len` bytes long.
-    pub(super) fn new(io: &Io, path: PathBuf, len: u64) -> WindowedReader {
+    pub(super) fn new(io: &Io, path: PathBuf, len: u64, memory: &Rc<ScanMemory>) -> WindowedReader {
         WindowedReader {
             io: io.clone(),
             path,
@@ -66,6 +96,7 @@ impl WindowedReader {
             window: RefCell::default(),
             unreadable: RefCell::default(),
             bytes_read: Cell::new(0),
+            memory: memory.clone(),
         }
     }
 
@@ -99,6 +130,7 @@ impl WindowedReader {
         let wanted = round_up((end - position).max(JOURNAL_READ_BYTES)).min(self.len() - position);
         // Free the previous window before allocating the next.
         *self.window.borrow_mut() = Default::default();
+        self.memory.reserve(wanted).await;
         let (bytes, unreadable) = file.read_skipping_bad_blocks(&self.io, position as u64, wanted).await?;
         self.unreadable.borrow_mut().extend(unreadable.into_iter().map(|block| block as usize));
         self.bytes_read.set(self.bytes_read.get() + bytes.len() as u64);

@@ -27,6 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 
@@ -41,10 +42,11 @@ use crate::log::journal::commit_group::{
 use crate::log::journal::{JournalStart, file_number, lock};
 use crate::log::segment::chunk::batches_in;
 use crate::log::segment::extent::Extent;
+use crate::memory::MemoryBudget;
 use checkpoint::CheckpointContents;
 use log_checkpoint::LogCheckpoint;
 
-use journal_file::{JournalFile, WindowedReader};
+use journal_file::{JournalFile, ScanMemory, WindowedReader};
 use walk::{AcceptedGroup, DIRECTORY_BYTES, DrainedEnds, LostEntry, WalkResult};
 
 pub(crate) mod append_times;
@@ -221,7 +223,7 @@ impl JournalScan {
 pub(crate) async fn recover(io: &Io, root: &Path, quarantine: &Path) -> io::Result<Recovered> {
     let mut scans = Vec::new();
     for number in journals(io, root).await? {
-        scans.push(read_journal(io, root, number, Some(quarantine)).await?);
+        scans.push(read_journal(io, root, number, Some(quarantine), None).await?);
     }
     Ok(combine(scans))
 }
@@ -235,7 +237,8 @@ pub(crate) async fn journals(io: &Io, root: &Path) -> io::Result<Vec<usize>> {
 /// Reads one journal and its checkpoints for recovery. Journals are independent, so any core may read any of them.
 ///
 /// `quarantine` is the directory in which to save a copy of any write that a crash seems to have interrupted. Passing
-/// `None` selects read-only mode, in which nothing is locked, flushed or written.
+/// `None` selects read-only mode, in which nothing is locked, flushed or written. Oversized writes are read in
+/// turn with the other cores that share the allowance of `budget`.
 ///
 /// A startup that crashes after this journal's first checkpoint leaves the earlier checkpoints and their journal files.
 /// Those are released here if possible, because a series of such crashes would use up the startup reserve.
@@ -244,10 +247,11 @@ pub(crate) async fn read_journal(
     root: &Path,
     number: usize,
     quarantine: Option<&Path>,
+    budget: Option<&MemoryBudget>,
 ) -> io::Result<JournalScan> {
     let mut may_delete = quarantine.is_some();
     loop {
-        let scan = scan_journal(io, root, number, quarantine).await?;
+        let scan = scan_journal(io, root, number, quarantine, &ScanMemory::new(budget)).await?;
         let superseded = if std::mem::take(&mut may_delete) { scan.superseded_checkpoints() } else { &[] };
         if superseded.is_empty() {
             return Ok(scan);
@@ -260,7 +264,13 @@ pub(crate) async fn read_journal(
     }
 }
 
-async fn scan_journal(io: &Io, root: &Path, number: usize, quarantine: Option<&Path>) -> io::Result<JournalScan> {
+async fn scan_journal(
+    io: &Io,
+    root: &Path,
+    number: usize,
+    quarantine: Option<&Path>,
+    memory: &Rc<ScanMemory>,
+) -> io::Result<JournalScan> {
     let dir = root.join(number.to_string());
     let (contents, generation) = checkpoint::load(io, &dir).await?;
     for contents in &contents {
@@ -270,7 +280,7 @@ async fn scan_journal(io: &Io, root: &Path, number: usize, quarantine: Option<&P
     }
     let mut bytes_read = 0;
     let ReplayFiles { files, file_lengths, free, next_name, is_first_lost, is_last_lost } =
-        read_files(io, &dir, &contents, quarantine.is_none(), &mut bytes_read).await?;
+        read_files(io, &dir, &contents, quarantine.is_none(), memory, &mut bytes_read).await?;
     let mut walk = walk::walk(io, &files, &DrainedEnds::new(&contents), quarantine).await?;
     bytes_read += files.iter().map(|file| file.reader.bytes_read()).sum::<u64>();
     let start = journal_start(io, &contents, &files, &walk);
@@ -379,6 +389,7 @@ async fn read_files(
     dir: &Path,
     contents: &[CheckpointContents],
     read_only: bool,
+    memory: &Rc<ScanMemory>,
     bytes_read: &mut u64,
 ) -> io::Result<ReplayFiles> {
     let needed_from = contents.iter().map(|contents| contents.start.file_sequence).min().unwrap_or(0);
@@ -394,7 +405,7 @@ async fn read_files(
     for entry in io.read_dir(dir).await? {
         let Some(number) = file_number(&entry.name) else { continue };
         next_name = next_name.max(number + 1);
-        let reader = open_reader(io, dir.join(&entry.name), read_only).await?;
+        let reader = open_reader(io, dir.join(&entry.name), read_only, memory).await?;
         file_lengths.push(reader.len() as u64);
         let head = reader.read_at(0, FILE_GROUPS_START as usize + COMMIT_GROUP_BYTES).await?;
         reader.release();
@@ -431,17 +442,17 @@ async fn read_files(
 
 /// Opens a journal file for recovery to read. Unless `read_only` is set, the file is locked and flushed first. This
 /// ensures that the previous process has no write in flight, and that everything read is durable.
-async fn open_reader(io: &Io, path: PathBuf, read_only: bool) -> io::Result<WindowedReader> {
+async fn open_reader(io: &Io, path: PathBuf, read_only: bool, memory: &Rc<ScanMemory>) -> io::Result<WindowedReader> {
     if read_only {
         let len = io.open(&path, OpenMode::Read).await?.len().await?;
-        return Ok(WindowedReader::new(io, path, len));
+        return Ok(WindowedReader::new(io, path, len, memory));
     }
     let file = io.open(&path, OpenMode::ReadWrite).await?;
     lock(io, &file).await?;
     if !planted!(ServeBeforeRecoveryFlush) {
         file.sync().await?;
     }
-    Ok(WindowedReader::new(io, path, file.len().await?))
+    Ok(WindowedReader::new(io, path, file.len().await?, memory))
 }
 
 /// Discards journal files whose header has the same file sequence number as another file's. Returns the kept files and

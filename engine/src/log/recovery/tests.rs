@@ -77,7 +77,7 @@ impl FileImage {
         let file = io.open(&path, OpenMode::CreateNew).await.expect("a new file");
         let mut bytes = Buffer::copy_of(&self.bytes);
         bytes.pad_to_block();
-        let reader = WindowedReader::new(io, path, bytes.len() as u64);
+        let reader = WindowedReader::new(io, path, bytes.len() as u64, &Default::default());
         file.write_at(0, bytes.freeze()).await.expect("a disk without faults");
         JournalFile::new(name.to_owned(), self.header, reader)
     }

@@ -12,9 +12,10 @@ use crate::coordinator::{CoordinatorKind, Producer, StateMachine};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
 use crate::log::partition::reader::ReadOutcome;
+use crate::memory::MemoryBudget;
 use crate::protocol::ErrorCode;
 use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
-use crate::record::{BatchView, Scratch, batches, control};
+use crate::record::{BatchView, CompressionError, Scratch, batches, control};
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
@@ -152,7 +153,9 @@ impl Coordinators {
                 _ if log.borrow().log_start_offset() > replay.offset => {}
                 Ok(ReadOutcome::Batches(chunks)) if !chunks.is_empty() => {
                     tries = 0;
-                    chunks.iter().for_each(|chunk| replay.replay_chunk(chunk));
+                    for chunk in &chunks {
+                        replay.replay_chunk(chunk, &self.context.memory_budget).await;
+                    }
                     let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
                     self.context.io.stats().housekeeping.coordinator_loaded_bytes.add(bytes);
                 }
@@ -227,11 +230,11 @@ struct Replay {
 }
 
 impl Replay {
-    fn replay_chunk(&mut self, chunk: &[u8]) {
+    async fn replay_chunk(&mut self, chunk: &[u8], budget: &MemoryBudget) {
         for batch in batches(chunk) {
             let batch = batch.expect("a log read must return complete batches");
             if batch.last_offset() >= self.offset {
-                self.replay_batch(&batch);
+                self.replay_within_memory(&batch, budget).await;
                 self.offset = batch.last_offset() + 1;
             }
         }
@@ -243,19 +246,31 @@ impl Replay {
         self.offset = end;
     }
 
-    fn replay_batch(&mut self, batch: &BatchView<'_>) {
+    /// Replays `batch`. If its decompression is oversized, waits for a permit first.
+    async fn replay_within_memory(&mut self, batch: &BatchView<'_>, budget: &MemoryBudget) {
+        let window = batch.decompression_bytes();
+        if window <= budget.oversized_codec_bytes() && self.replay_batch(batch, budget.oversized_bytes()).is_ok() {
+            return;
+        }
+        let permit = budget.allowance().acquire_for(batch.bytes(), window + DEFAULT_MAX_DECOMPRESSED_BYTES).await;
+        if let Err(error) = self.replay_batch(batch, DEFAULT_MAX_DECOMPRESSED_BYTES) {
+            warn_undecodable(&self.partition, batch.base_offset(), &error);
+        }
+        self.scratch = Scratch::new();
+        self.decompressed = Vec::new();
+        drop(permit);
+    }
+
+    /// Replays nothing and fails if the records of `batch` cannot be decompressed into `max_bytes`.
+    fn replay_batch(&mut self, batch: &BatchView<'_>, max_bytes: usize) -> Result<(), CompressionError> {
         let attributes = batch.attributes();
         if attributes.is_control() {
-            return self.replay_marker(batch);
+            self.replay_marker(batch);
+            return Ok(());
         }
         let producer =
             attributes.is_transactional().then(|| Producer { id: batch.producer_id(), epoch: batch.producer_epoch() });
-        let records = batch.records(&mut self.scratch, &mut self.decompressed, DEFAULT_MAX_DECOMPRESSED_BYTES);
-        let records = match records {
-            Ok(records) => records,
-            Err(error) => return warn_undecodable(&self.partition, batch.base_offset(), &error),
-        };
-        for record in records {
+        for record in batch.records(&mut self.scratch, &mut self.decompressed, max_bytes)? {
             let offset = batch.base_offset();
             match record {
                 Ok(record) => {
@@ -265,9 +280,13 @@ impl Replay {
                         warn_undecodable(&self.partition, offset, &error);
                     }
                 }
-                Err(error) => return warn_undecodable(&self.partition, offset, &error),
+                Err(error) => {
+                    warn_undecodable(&self.partition, offset, &error);
+                    break;
+                }
             }
         }
+        Ok(())
     }
 
     fn replay_marker(&mut self, batch: &BatchView<'_>) {

@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -16,9 +17,14 @@ use crate::log::partition::directory;
 use crate::log::recovery::ReplayStep;
 use crate::log::segment::chunk::batches_in;
 use crate::log::{Log, PartitionId};
+use crate::memory::Permit;
 use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
 use crate::shard::corruption_log::format_ranges;
+
+/// How long the copy of an oversized batch waits for its turn. The earlier copies stay in memory until startup is
+/// complete, so the turn may never come on a node that has less memory than before.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(5);
 
 /// At startup, copies recovered records that are not in segments yet into the new journal, so that the old journal
 /// files can be reused.
@@ -40,6 +46,7 @@ impl Adopter {
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         let mut lost = Vec::new();
         for piece in pieces {
+            let _turn = self.wait_for_turn(&piece).await;
             match piece {
                 ReplayStep::Truncate(at) => self.adopt_truncation(id, at).await?,
                 ReplayStep::Corrupt(end) => lost.push(self.adopt_corruption(id, end).await),
@@ -79,6 +86,24 @@ impl Adopter {
             );
         }
         Ok(())
+    }
+
+    /// Waits for the memory to hold the batches of `piece` twice, if they are oversized.
+    async fn wait_for_turn(&self, piece: &ReplayStep) -> Option<Permit> {
+        let budget = &self.context.memory_budget;
+        let bytes = match piece {
+            ReplayStep::Bytes(_, bytes) => bytes.len(),
+            ReplayStep::Extent(_, extent) => extent.length as usize,
+            ReplayStep::Truncate(_) | ReplayStep::Corrupt(_) => 0,
+        };
+        if bytes <= budget.oversized_bytes() {
+            return None;
+        }
+        let timeout = async {
+            self.context.io.sleep(MAX_MEMORY_WAIT).await;
+            None
+        };
+        futures_lite::future::or(async { Some(budget.allowance().acquire_working(&[], bytes).await) }, timeout).await
     }
 
     /// Replays at startup a truncation of the partition's log to offset `at`. The truncation was recovered from the

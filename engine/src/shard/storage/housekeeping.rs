@@ -128,6 +128,13 @@ impl Housekeeper {
         self.is_busy.get()
     }
 
+    /// Returns true if crash recovery would load too much, or if oversized batches only wait for a checkpoint.
+    pub(in crate::shard) fn needs_checkpoint_for_memory(&self) -> bool {
+        let journal = &self.context.journal;
+        let max_bytes = self.max_replay_bytes.min(self.store.tails.left_by_allowance() as u64 / 2);
+        journal.written_bytes() - self.checkpointed.get() > max_bytes || !journal.arena().unused_oversized().is_empty()
+    }
+
     /// Schedules the obsolete files of `logs` for deletion after the next checkpoint.
     pub(in crate::shard) fn schedule_pruning(&self, logs: impl IntoIterator<Item = SharedLog>) {
         self.outdated.borrow_mut().extend(logs);
@@ -176,7 +183,7 @@ impl Housekeeper {
                 || self.context.journal.has_full_large_file()
                 || self.context.journal.must_reuse_file()
                 || self.context.journal.files_in_use() > JOURNAL_FILES / 4
-                || self.context.journal.written_bytes() - self.checkpointed.get() > self.max_replay_bytes;
+                || self.needs_checkpoint_for_memory();
             let can_delete = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
             let is_requested = self.last_durable.get() < self.last_requested.get();
             let frees_space =
@@ -611,6 +618,7 @@ impl Housekeeper {
         self.due_at.set(None);
         self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
+        let covered_blocks = self.context.journal.arena().unused_oversized();
         let (removed, drained) = (self.removal.uncheckpointed(), self.store.tails.undrained_total().uncheckpointed());
         let changed = if all { logs(&self.context.partitions.borrow()) } else { self.store.dirty_logs.changed() };
         let (mut records, mut open) = (Vec::with_capacity(changed.len()), Vec::new());
@@ -651,6 +659,7 @@ impl Housekeeper {
         self.store.dirty_logs.on_checkpoint();
         self.store.tails.undrained_total().on_checkpoint(drained);
         self.checkpointed.set(written);
+        self.context.journal.arena().free_oversized(&covered_blocks);
         assert!(
             self.last_durable.get() < self.last_started.get(),
             "checkpoints must become durable in the order they began"

@@ -77,14 +77,18 @@ impl Tails {
     }
 
     /// Returns the bytes that the node's allowance leaves for the tails. Appends can continue with the lowest result.
-    fn left_by_allowance(&self) -> usize {
+    pub(super) fn left_by_allowance(&self) -> usize {
         let budget = &self.context.memory_budget;
         budget.left_for_caches().map_or(usize::MAX, |left| left.max(2 * budget.share_bytes()))
     }
 
     /// Gives up memory whenever the node's allowance is in use, and frees oversized batches as soon as they are
-    /// drained. Never returns.
-    pub(in crate::shard) async fn yield_to_allowance(&self, wake_housekeeper: impl Fn()) {
+    /// drained and checkpointed. Never returns.
+    pub(in crate::shard) async fn yield_to_allowance(
+        &self,
+        needs_checkpoint: impl Fn() -> bool,
+        wake_housekeeper: impl Fn(),
+    ) {
         let io = &self.context.io;
         let budget = &self.context.memory_budget;
         let allowance = budget.allowance();
@@ -102,7 +106,7 @@ impl Tails {
             set_pool_limit(pool_bytes.min(self.left_by_allowance().saturating_sub(tail_budget(budget))));
             self.evict_oversized();
             self.evict_all().await;
-            let is_shrunk = self.cache.borrow().is_within_budget();
+            let is_shrunk = self.cache.borrow().is_within_budget() && !needs_checkpoint();
             if !is_shrunk {
                 wake_housekeeper();
             }

@@ -86,6 +86,9 @@ pub(crate) const fn max_ordinary_batch_bytes(file_bytes: u64) -> usize {
     (file_bytes / 2) as usize
 }
 
+/// Interval between checks that the files of the journals and of a single node's metadata log have not been deleted.
+pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Bytes of disk space preallocated for appends to the metadata log at startup, in each of the log's two redundant
 /// files.
 ///

@@ -147,7 +147,7 @@ pub enum Bug {
     DuplicateAcknowledgedEarly,
     /// Deliberate bug: a checkpoint's producer state includes batches beyond the checkpoint's log end offset.
     SnapshotHoldsBatchPastEnd,
-    /// Deliberate bug: a producer id is handed out before the allocation of its id block is durable.
+    /// Deliberate bug: a restart forgets which blocks of producer ids were allocated.
     ProducerIdReused,
     /// Deliberate bug: the write-ahead journal points to segment data that is not flushed yet. Large batches go
     /// directly to their segment, and the journal stores only their location, called an extent.

@@ -97,7 +97,7 @@ impl Registration {
     ///
     /// None may be missing, because the controller does not know which partition was in which directory.
     pub fn is_successor_of(&self, registered: &Broker) -> bool {
-        // force-standalone resets the registered incarnations to zero.
+        // A single node registers with the incarnation zero, and force-standalone resets incarnations to zero.
         let has_incarnation = |incarnations: &Vec<Uuid>| {
             incarnations.contains(&registered.incarnation) || registered.incarnation.is_zero()
         };

@@ -98,7 +98,7 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             let before =
                 before.ok_or_else(|| invalid("The partition has changed meanwhile; run the command again."))?;
             let mut state = unclean_state(before, pointer, *min_epoch)?;
-            if !image.voters.is_empty() {
+            if !image.is_single_node() {
                 (state.leader, state.last_known_leader) = (NO_LEADER, *leader);
             }
             let generation = pointer.generation.max(current.generation + 1);

@@ -62,7 +62,7 @@ struct PartitionBudget {
 impl PartitionBudget {
     fn new(context: &Context<'_>) -> PartitionBudget {
         let in_memory = context.limits.partitions.saturating_sub(context.image.partition_count);
-        let controller_id = (!context.image.voters.is_empty()).then_some(context.settings.node_id);
+        let controller_id = (!context.image.is_single_node()).then_some(context.settings.node_id);
         PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, controller_id }
     }
 

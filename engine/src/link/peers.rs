@@ -125,20 +125,10 @@ fn class_or_control(class: TrafficClass, find: impl Fn(TrafficClass) -> Option<R
 }
 
 impl<M: PeerMessage> Peers<M> {
-    /// Creates the connection manager and spawns a task that accepts other nodes' connections on `listener` until
-    /// shutdown. Received messages and connection events are passed to `deliver`.
-    ///
-    /// `max_unidentified` caps the number of connections from peers not yet identified as cluster members.
-    pub fn start(
-        io: &Io,
-        trust: Trust,
-        local: Greeting,
-        listener: Listener,
-        max_unidentified: usize,
-        deliver: impl Fn(Event<M>) + 'static,
-    ) -> Rc<Peers<M>> {
+    /// Creates the connection manager. Received messages and connection events are passed to `deliver`.
+    pub fn new(io: &Io, trust: Trust, local: Greeting, deliver: impl Fn(Event<M>) + 'static) -> Rc<Peers<M>> {
         let (outbound, accepted, next_warning, last_inbound_peer) = Default::default();
-        let peers = Rc::new(Peers {
+        Rc::new(Peers {
             io: io.clone(),
             trust,
             identity: Cell::new(local.sender),
@@ -152,9 +142,14 @@ impl<M: PeerMessage> Peers<M> {
             next_warning,
             next_client_warning: Cell::default(),
             last_inbound_peer,
-        });
-        io.spawn(Class::Foreground, peers.clone().accept(listener, max_unidentified));
-        peers
+        })
+    }
+
+    /// Spawns a task that accepts other nodes' connections on `listener` until shutdown.
+    ///
+    /// `max_unidentified` caps the number of connections from peers not yet identified as cluster members.
+    pub fn accept_on(self: &Rc<Self>, listener: Listener, max_unidentified: usize) {
+        self.io.spawn(Class::Foreground, self.clone().accept(listener, max_unidentified));
     }
 
     /// Returns the identity that this node puts in outgoing frames.

@@ -197,6 +197,11 @@ impl MetadataImage {
         self.brokers.get(&broker).is_none_or(|broker| broker.status.fence.is_some())
     }
 
+    /// Returns true if this is the metadata of a single node, which has no inter-node address and so lists no voter.
+    pub fn is_single_node(&self) -> bool {
+        self.voters.is_empty()
+    }
+
     /// Returns the id of the broker's registered process, which changes on every restart, or `None` if the broker is
     /// not registered.
     pub fn incarnation(&self, broker: i32) -> Option<Uuid> {

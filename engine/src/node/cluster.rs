@@ -1,13 +1,9 @@
-//! The work of a node's metadata thread in cluster mode.
-//!
-//! The thread takes part in the controller quorum. It passes metadata images and events from the quorum to the shards,
-//! the threads that own partitions. It also forwards the shards' requests to the controller.
+//! The work that a node's metadata thread has only in cluster mode: it registers the broker, reports the broker's state
+//! to the controller, and passes leases and connections to the shards, the threads that own partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,15 +14,13 @@ use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
 use super::vote::Vote;
-use super::{ChosenClusterId, NodeConfig, StartError, health};
+use super::{StartError, health};
 use crate::controller::brokers::SuspectLogs;
 use crate::controller::node_info::NodeAnnouncement;
-use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{Class, File, Io, YieldBudget};
-use crate::limits::{MAX_ISR_CHANGES_PER_REQUEST, max_unauthenticated_peers};
+use crate::io::{Class, File, Io};
+use crate::limits::MAX_ISR_CHANGES_PER_REQUEST;
 use crate::link::connection::{Handover, ShardPeer};
-use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::PartitionId;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
@@ -37,7 +31,7 @@ use crate::metadata::features::local_node_info;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, min_isr};
 use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::member::{DECOMMISSIONED, Member, MemberConfig, MemberEvent};
+use crate::quorum::member::{Member, MemberEvent};
 use crate::quorum::storage::metadata_log::MetadataLog;
 use crate::shard::Shard;
 
@@ -73,28 +67,6 @@ pub struct ClusterConfig {
     pub endpoints: Vec<Endpoint>,
     /// The endpoint at which clients can reach this node as a controller, if any.
     pub controller_endpoint: Option<Endpoint>,
-}
-
-impl NodeConfig {
-    fn member_config(
-        &self,
-        cluster: &ClusterConfig,
-        data_dir: &Path,
-        cluster_id: Option<ChosenClusterId>,
-    ) -> MemberConfig {
-        MemberConfig {
-            directory: data_dir.join(METADATA_DIRECTORY),
-            controllers: cluster.controllers.clone(),
-            cluster_id,
-            listen: cluster.listen,
-            trust: cluster.trust.clone(),
-            settings: self.settings.clone(),
-            timing: SessionTiming::from_settings(&self.settings),
-            limits: self.limits(),
-            max_unauthenticated: max_unauthenticated_peers(self.descriptors.unwrap_or(usize::MAX)),
-            snapshot_after_bytes: self.snapshot_after_bytes,
-        }
-    }
 }
 
 /// Locks a stopped node's data directories. Returns the locks and the path of the metadata log directory.
@@ -190,30 +162,6 @@ fn warn_about_shutdown(image: &MetadataImage, own: i32) {
 }
 
 impl Core {
-    /// Starts the task through which this node takes part in the controller quorum, and waits until the node has formed
-    /// or joined a cluster.
-    pub(super) async fn join(
-        &self,
-        cluster: &ClusterConfig,
-        data_dir: &Path,
-        cluster_id: Option<ChosenClusterId>,
-    ) -> Result<(Rc<Member>, Sender), StartError> {
-        assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
-        let (member, core) = (Rc::<Member>::default(), self.clone());
-        let run = member.clone().run(self.io().clone(), self.config().member_config(cluster, data_dir, cluster_id));
-        self.io().spawn(Class::Foreground, async move {
-            let error: io::Error =
-                run.await.expect_err("the controller quorum task exited without an error, but must run until it fails");
-            match error.to_string() {
-                reason if reason == DECOMMISSIONED => core.0.expelled.set_without_logging(reason),
-                reason => core.0.expelled.set(reason),
-            }
-        });
-        self.0.member.replace(Some(member.clone()));
-        let joined = self.unless_expelled(member.joined()).await?;
-        Ok((member, joined.sender))
-    }
-
     /// Registers this broker with the controller, and returns the cluster metadata. The registration lists the logs
     /// that may have lost data, and those whose directories are missing. If `journals_lost` is true, that includes
     /// every partition that recovery did not find.
@@ -229,8 +177,7 @@ impl Core {
         journals_lost: bool,
     ) -> Result<Arc<MetadataImage>, StartError> {
         let config = self.config();
-        let endpoints =
-            config.cluster.as_ref().expect("a node with a quorum member must have a cluster config").endpoints.clone();
+        let endpoints = config.cluster.as_ref().expect("only the node of a cluster has this task").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
         let mut suspects =
@@ -265,55 +212,22 @@ impl Core {
         Ok(image)
     }
 
-    pub(super) async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
-        or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
-    }
-
-    /// Relays between `member`, this node's participant in the controller quorum, and the threads that own partitions.
-    /// Publishes new metadata images to those threads, and forwards their controller requests to `member`. Never
-    /// returns.
-    pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
+    /// Runs the tasks that only the node of a cluster needs: it passes the quorum's events to the shards, and maintains
+    /// the node's entry, vote and health. Never returns.
+    pub(super) async fn serve_cluster(&self, member: &Member, data_dir: &Path, events: &EventLog) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
-        let events = EventLog::new(self.io());
-        let vote = Vote::new(self, &member, member.joined().await.directory_id, self.cluster_address());
-        let publish = async {
-            loop {
-                let (before, (image, delta)) = (self.image(), member.next_image().await);
-                self.publish((image.clone(), delta.clone())).await;
-                member.on_published(image.offset);
-                events.record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
-            }
-        };
-        let forward = async {
-            loop {
-                let (from, token, request) =
-                    self.0.control_notify.wait_until(|| self.0.controls.borrow_mut().pop_front()).await;
-                let (core, reply) = (self.clone(), member.request(self.io(), request));
-                self.io().spawn(Class::Foreground, async move {
-                    core.send(
-                        from,
-                        Message::ControlReply(
-                            token,
-                            reply.await.expect("the quorum member must reply to every controller request"),
-                        ),
-                    );
-                });
-            }
-        };
+        let vote = Vote::new(self, member, member.joined().await.directory_id, self.cluster_address());
         or(
-            or(or(publish, forward), member.report_load(async || self.load_report().await)),
-            or(
-                self.maintain_node_info(&member, DiskGeneration::new(self.io(), &data_dir)),
-                or(health::monitor(self, &member, &vote, &events), vote.maintain()),
-            ),
+            self.maintain_node_info(member, DiskGeneration::new(self.io(), data_dir)),
+            or(health::monitor(self, member, &vote, events), vote.maintain()),
         )
         .await
     }
 
     /// Returns the address at which other nodes reach this node, as `HOST:PORT`.
     fn cluster_address(&self) -> String {
-        let cluster = self.config().cluster.as_ref().expect("a node with a quorum member must have a cluster config");
+        let cluster = self.config().cluster.as_ref().expect("only the node of a cluster has this task");
         let endpoint = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
         endpoint.expect("the node's endpoints must include the cluster listener").address()
     }
@@ -325,7 +239,7 @@ impl Core {
     /// in the entry, to detect a disk restored from a backup: such a disk has a lower value.
     async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
-        let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
+        let cluster = config.cluster.as_ref().expect("only the node of a cluster has this task");
         let generation =
             disk.read().await.or(member.image().node_infos.get(&id).map(|info| info.disk_generation)).unwrap_or(0);
         let mut update = NodeAnnouncement {

@@ -41,7 +41,7 @@ use crate::memory::{self, Allowance, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
-use crate::protocol::{ApiError, Uuid};
+use crate::protocol::ApiError;
 use crate::quorum::member::{Lease, Member};
 
 /// Poll interval while waiting for a failover to complete.
@@ -203,7 +203,7 @@ pub(crate) struct CoreState {
     /// The component through which this node is a member of the controller's Raft quorum. If it terminates, the
     /// `expelled` field holds the reason.
     ///
-    /// Only the CPU core that handles cluster metadata has one. `None` on the other cores, and in single-node mode.
+    /// Only the CPU core that handles cluster metadata has one. `None` on the other cores.
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: DiskFailure,
 }
@@ -472,7 +472,7 @@ impl Core {
     /// Announces this broker once its listeners are open, so that it appears in the metadata. Returns `None` if the
     /// broker is shutting down.
     pub async fn register(&self, endpoints: Vec<Endpoint>, rack: Option<String>) -> Option<Result<(), ApiError>> {
-        let (io, config) = (self.io(), self.config());
+        let config = self.config();
         if config.cluster.is_some() {
             // In a cluster, the broker registered before opening its logs, so it only has to report that it is ready.
             return self
@@ -480,9 +480,10 @@ impl Core {
                 .await
                 .map(|_| Ok(()));
         }
-        let incarnation = Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64())).to_be_bytes());
+        // A single node needs no incarnation: the lock on its data directory keeps other processes out, and its broker
+        // is never fenced.
         let shards = u32::try_from(config.shards).expect("the shard count must fit in a u32");
-        let broker = Broker { id: config.node_id, incarnation, endpoints, rack, shards, ..Broker::default() };
+        let broker = Broker { id: config.node_id, endpoints, rack, shards, ..Broker::default() };
         match self.controller(ControllerRequest::RegisterBroker(broker)).await? {
             ControllerReply::RegisterBroker(result) => Some(result),
             other => unreachable!("unexpected reply to RegisterBroker: {other:?}"),

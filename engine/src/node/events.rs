@@ -115,7 +115,7 @@ impl EventLog {
     ) {
         let io = &self.io;
         // A single node registers itself at every start, and has no other nodes.
-        if delta.has_brokers && !after.voters.is_empty() {
+        if delta.has_brokers && !after.is_single_node() {
             log_brokers(io, before, after, yield_budget).await;
         }
         log_voters(io, before, after);

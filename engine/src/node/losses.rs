@@ -45,7 +45,7 @@ impl Losses {
         let (recovered, image) = (survey.recovered, survey.image);
         // Expect one journal per shard of the broker's last registration. The count in `meta.properties` is too high
         // if that file is an older copy.
-        let is_single_node = image.voters.is_empty();
+        let is_single_node = image.is_single_node();
         let registered = image.brokers.get(&node_id).map_or(0, |broker| broker.shards as usize);
         // In a cluster, the registration may already be that of this startup, and topics may predate the node's first
         // startup.

@@ -1,56 +1,109 @@
-//! The main loop of the thread dedicated to cluster metadata, called the "metadata core". After startup, it serves
-//! controller requests and publishes metadata images to the node's other threads.
+//! The main loop of the thread dedicated to cluster metadata, called the "metadata core". It runs the node's member of
+//! the controller quorum, forwards the other threads' controller requests to it, and publishes its metadata images.
 
-use crate::io::YieldBudget;
-use crate::metadata::{NewImage, features};
-use crate::quorum::SingleNodeController;
-use crate::shard::message::Request;
-use crate::shard::storage::housekeeping::FILE_CHECK_INTERVAL;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use futures_lite::future::{or, pending};
 
 use super::core::{Core, Message};
 use super::events::EventLog;
+use super::{ChosenClusterId, NodeConfig, StartError};
+use crate::controller::sessions::SessionTiming;
+use crate::io::{Class, YieldBudget};
+use crate::limits::max_unauthenticated_peers;
+use crate::link::frame::Sender;
+use crate::metadata::{NewImage, features};
+use crate::quorum::METADATA_DIRECTORY;
+use crate::quorum::member::{DECOMMISSIONED, Member, MemberConfig};
+use crate::shard::message::Request;
+
+impl NodeConfig {
+    fn member_config(&self, data_dir: &Path, cluster_id: Option<ChosenClusterId>) -> MemberConfig {
+        let cluster = self.cluster.as_ref();
+        MemberConfig {
+            directory: data_dir.join(METADATA_DIRECTORY),
+            controllers: cluster.map(|cluster| cluster.controllers.clone()).unwrap_or_default(),
+            cluster_id,
+            listen: cluster.map(|cluster| cluster.listen),
+            trust: cluster.map(|cluster| cluster.trust.clone()).unwrap_or_default(),
+            settings: self.settings.clone(),
+            timing: SessionTiming::from_settings(&self.settings),
+            limits: self.limits(),
+            max_unauthenticated: max_unauthenticated_peers(self.descriptors.unwrap_or(usize::MAX)),
+            snapshot_after_bytes: self.snapshot_after_bytes,
+        }
+    }
+}
 
 impl Core {
-    /// Runs the controller of a single-node broker: serves its requests in order, until the metadata log fails.
-    /// Requests that are queued together are committed together and produce one new metadata image.
-    pub(super) async fn serve_controller(&self, mut controller: SingleNodeController) {
-        loop {
-            let queued = async {
-                let all = || Some(self.0.controls.take()).filter(|queued| !queued.is_empty());
-                Some(self.0.control_notify.wait_until(all).await)
-            };
-            let timeout = async {
-                self.0.io.sleep(FILE_CHECK_INTERVAL).await;
-                None
-            };
-            let Some(queued) = futures_lite::future::or(queued, timeout).await else {
-                if controller.files_exist() {
-                    continue;
-                }
-                self.0.failure.set("metadata log files were deleted while the broker was running".to_owned());
-                return;
-            };
-            let (requesters, requests): (Vec<_>, Vec<_>) =
-                queued.into_iter().map(|(from, token, request)| ((from, token), request)).unzip();
-            let (replies, image) = controller.handle_all(requests).await;
-            if controller.has_failed() {
-                self.0.failure.set("a write to the metadata log failed".to_owned());
-                return;
-            }
-            if let Some((image, delta)) = image {
-                let before = self.image();
-                self.publish((image.clone(), delta.clone())).await;
-                EventLog::new(self.io()).record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
-            }
-            assert_eq!(requesters.len(), replies.len(), "the controller must return one reply per request");
-            for ((from, token), reply) in requesters.into_iter().zip(replies) {
-                self.send(from, Message::ControlReply(token, reply));
-            }
+    /// Starts the task through which this node takes part in the controller quorum, and waits until the node has formed
+    /// or joined a cluster.
+    pub(super) async fn join(
+        &self,
+        data_dir: &Path,
+        cluster_id: Option<ChosenClusterId>,
+    ) -> Result<(Rc<Member>, Sender), StartError> {
+        assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
+        let member = Rc::<Member>::default();
+        let config = self.config().member_config(data_dir, cluster_id);
+        self.io().spawn(Class::Foreground, self.clone().run_member(member.clone(), config));
+        self.0.member.replace(Some(member.clone()));
+        let joined = self.unless_expelled(member.joined()).await?;
+        Ok((member, joined.sender))
+    }
+
+    /// Runs `member`, and records the reason when it stops. Only its disk can stop a single node that has started.
+    async fn run_member(self, member: Rc<Member>, config: MemberConfig) {
+        let result = member.clone().run(self.io().clone(), config).await;
+        let reason = result.expect_err("the quorum member must run until it fails").to_string();
+        match self.config().cluster {
+            None if member.is_publishing() => self.0.failure.set(format!("cannot write the metadata log: {reason}")),
+            Some(_) if reason != DECOMMISSIONED => self.0.expelled.set(reason),
+            _ => self.0.expelled.set_without_logging(reason),
         }
     }
 
+    /// Awaits `work`, unless the quorum member stops first.
+    pub(super) async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
+        or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
+    }
+
+    /// Relays between `member`, this node's participant in the controller quorum, and the threads that own partitions.
+    /// Publishes new metadata images to those threads, and forwards their controller requests to `member`. Never
+    /// returns.
+    pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
+        let events = EventLog::new(self.io());
+        let cluster = async {
+            match self.config().cluster {
+                Some(_) => self.serve_cluster(&member, &data_dir, &events).await,
+                None => pending().await,
+            }
+        };
+        let publish = async {
+            loop {
+                let (before, (image, delta)) = (self.image(), member.next_image().await);
+                self.publish((image.clone(), delta.clone())).await;
+                member.on_published(image.offset);
+                events.record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
+            }
+        };
+        let forward = async {
+            loop {
+                let (from, token, request) =
+                    self.0.control_notify.wait_until(|| self.0.controls.borrow_mut().pop_front()).await;
+                let (core, reply) = (self.clone(), member.request(self.io(), request));
+                self.io().spawn(Class::Foreground, async move {
+                    let reply = reply.await.expect("the quorum member must reply to every controller request");
+                    core.send(from, Message::ControlReply(token, reply));
+                });
+            }
+        };
+        or(or(or(publish, forward), member.report_load(async || self.load_report().await)), cluster).await
+    }
+
     /// Applies a metadata image on every shard, and only then makes it visible to clients.
-    pub(super) async fn publish(&self, (image, delta): NewImage) {
+    async fn publish(&self, (image, delta): NewImage) {
         let (old, new) = (self.image().offset, image.offset);
         assert!(new >= old, "the published metadata offset decreased from {old} to {new}");
         self.broadcast(|| Request::Apply(image.clone(), delta.clone())).await;

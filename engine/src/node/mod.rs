@@ -4,8 +4,8 @@
 //! *metadata core*, runs the controller. Startup proceeds as follows:
 //!
 //! 1. The data directories are locked.
-//! 2. The metadata core reads the metadata log and tells the shards to read the journals. In a cluster, it registers
-//!    with the controller quorum and gets the metadata from there.
+//! 2. The metadata core joins the controller quorum, which on a single node has no other member. It tells the shards to
+//!    read the journals, and gets the metadata from the quorum. In a cluster, it also registers the broker.
 //! 3. Each shard recovers its logs and makes the result durable.
 //! 4. The previous run's journal files are released, and the metadata core begins serving controller requests.
 //!

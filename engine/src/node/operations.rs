@@ -1,15 +1,12 @@
 //! A node's part in cluster operations: it passes clients' requests to the active controller, and measures its load.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Core, MaxDisk};
 use crate::controller::elections::Reassignment;
 use crate::controller::operations::api::{OperationsRequest, to_json};
-use crate::controller::operations::load::{LoadReport, Loads};
-use crate::controller::operations::status::Notes;
+use crate::controller::operations::load::LoadReport;
 use crate::controller::operations::steps::can_revert;
-use crate::controller::operations::{View, checks};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::YieldBudget;
 use crate::protocol::{ApiError, ErrorCode};
@@ -29,34 +26,9 @@ impl Core {
     /// # Errors
     /// If the request is refused, or no controller responds. The message gives the remedy.
     pub async fn operations(&self, request: OperationsRequest) -> Result<String, ApiError> {
-        if self.config().cluster.is_none() {
-            return self.answer_as_single_node(request).await;
-        }
         match self.controller(ControllerRequest::Operations(to_json(&request))).await.ok_or_else(stopping)? {
             ControllerReply::Operations(result) => result,
             other => unreachable!("unexpected reply to a request about operations: {other:?}"),
-        }
-    }
-
-    /// A single node has nowhere to move a replica, so an operation is either refused or has nothing to do.
-    async fn answer_as_single_node(&self, request: OperationsRequest) -> Result<String, ApiError> {
-        let (config, report) = (self.config(), self.load_report().await.ok_or_else(stopping)?);
-        let (image, loads) = (self.image(), Loads([(config.node_id, Rc::new(report))].into()));
-        let (now_ms, yield_budget) = (self.io().wall_clock_ms(), &YieldBudget::new(self.io()));
-        let view = View { image: &image, loads: &loads, settings: &config.settings, now_ms, yield_budget };
-        match request {
-            OperationsRequest::List => Ok(to_json(&view.list(&Notes::new()).await)),
-            OperationsRequest::Balance => Ok(to_json(&view.balance().await)),
-            OperationsRequest::Plan { goal, throttle } => Ok(to_json(&view.preview(&goal, throttle).await?)),
-            OperationsRequest::Start { goal, .. } => {
-                view.plan_new(&goal).await?;
-                Ok(to_json(&view.nothing_to_do(goal)))
-            }
-            OperationsRequest::Cancel { id } | OperationsRequest::SetThrottle { id, .. } => {
-                Err(checks::not_running(id))
-            }
-            OperationsRequest::Undrain { node } if node == config.node_id => Ok(to_json(&false)),
-            OperationsRequest::Undrain { node } => Err(checks::unknown_node(&image, node)),
         }
     }
 

@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::link::frame::Sender;
-use crate::quorum::SingleNodeController;
 use crate::quorum::member::Member;
 use crate::shard::message::owner;
 use crate::shard::node_events::NodeEvents;
@@ -26,7 +25,7 @@ use super::journal_dir::JournalDir;
 use super::losses::{Losses, Resolution};
 use super::meta_properties::{self, Directories};
 use super::strays::{DirScan, PartitionLocations};
-use super::{ChosenClusterId, JournalLocation, StartError, identity};
+use super::{JournalLocation, StartError, identity};
 use crate::io::{Class, File};
 use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::journal::reserve::StartupReserve;
@@ -35,12 +34,13 @@ use crate::log::segment::trash::{self, Trash};
 use crate::memory::Allowance;
 use crate::metadata::{MetadataImage, features};
 
-/// The source of a node's metadata: its own single-node controller, or the controller quorum.
-enum MetadataSource {
-    SingleNode(Box<SingleNodeController>),
-    /// Metadata comes from the controller quorum. Holds this node's quorum member, the node's identity, and the data
-    /// directory that contains the metadata log.
-    Cluster(Rc<Member>, Sender, PathBuf),
+/// The state with which the metadata core begins to serve.
+struct Started {
+    member: Rc<Member>,
+    /// The data directory that contains the metadata log.
+    data_dir: PathBuf,
+    /// The first image that clients see.
+    image: Arc<MetadataImage>,
 }
 
 /// The part of startup that runs on the core that handles cluster metadata. That core coordinates the others.
@@ -51,16 +51,11 @@ impl Core {
         for shard in 0..self.shards() {
             self.send(shard, Message::Ready(ready.clone()));
         }
-        let (source, image) = result?;
+        let Started { member, data_dir, image } = result?;
         self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
         *self.0.published.borrow_mut() = image.into();
         let core = self.clone();
-        self.0.io.spawn(Class::Foreground, async move {
-            match source {
-                MetadataSource::SingleNode(controller) => core.serve_controller(*controller).await,
-                MetadataSource::Cluster(member, _, data_dir) => core.serve_member(member, data_dir).await,
-            }
-        });
+        self.0.io.spawn(Class::Foreground, async move { core.serve_member(member, data_dir).await });
         Ok(())
     }
 
@@ -122,19 +117,18 @@ impl Core {
     }
 
     /// Starts a controller-only node. Any journals and logs from an earlier broker role are left untouched.
-    async fn start_controller(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
+    async fn start_controller(&self) -> Result<Started, StartError> {
         let cluster_id = meta_properties::chosen_cluster_id(self.io(), self.config()).await?;
         self.hold_locks(self.claim_data_dirs().await?);
-        let cluster = self.config().cluster.as_ref().expect("a controller-only node must have a cluster config");
         let candidates = self.config().metadata_dir_first();
         let data_dir = find_metadata(self.io(), &candidates, None).await?;
-        let (member, sender) = self.join(cluster, data_dir, cluster_id).await?;
+        let (member, _) = self.join(data_dir, cluster_id).await?;
         self.unless_expelled(member.caught_up()).await?;
         let image = member.start_publishing();
-        Ok((MetadataSource::Cluster(member, sender, data_dir.to_owned()), image))
+        Ok(Started { member, data_dir: data_dir.to_owned(), image })
     }
 
-    async fn start_broker(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
+    async fn start_broker(&self) -> Result<Started, StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
         if let Some(limit) = config.max_disk {
@@ -158,11 +152,8 @@ impl Core {
         free_space_for_metadata(io, data_dir)
             .await
             .map_err(StartError::io_at("cannot free disk space for the metadata log in", data_dir))?;
-        let source = self.open_metadata(data_dir, cluster_id).await?;
-        let (instance_id, sender) = match &source {
-            MetadataSource::SingleNode(controller) => (controller.image().instance_id.clone(), None),
-            MetadataSource::Cluster(_, sender, _) => (sender.cluster_id.to_string(), Some(*sender)),
-        };
+        let (member, sender) = self.join(data_dir, cluster_id).await?;
+        let instance_id = sender.cluster_id.to_string();
         let mut directories = Directories::load(io, data_dirs, &instance_id, config.node_id).await?;
         check_stale_directories(io, &directories.stale).await?;
         let sources = journal_dir.sources();
@@ -186,12 +177,13 @@ impl Core {
             "finished reading journals (write-ahead logs) for startup recovery"
         );
         let scan_failed = "failed to scan the data directories";
-        let image = match &source {
-            MetadataSource::SingleNode(controller) => controller.image(),
-            MetadataSource::Cluster(member, ..) => {
+        let image = self.unless_expelled(member.caught_up()).await?;
+        let image = match config.cluster {
+            // A single node registers only when its listeners are open, because it may not know its ports before.
+            None => member.start_publishing(),
+            Some(_) => {
                 // Check before registering, so that a failed startup does not cost this broker its ISR or ELR
                 // membership.
-                let image = self.unless_expelled(member.caught_up()).await?;
                 let scan =
                     DirScan::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(scan_failed))?;
                 let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
@@ -205,7 +197,7 @@ impl Core {
                     );
                 }
                 let without_files = scan.lost_ids();
-                self.register_broker(member, data_dir, &mut recovered, without_files, suspects_unknown_logs).await?
+                self.register_broker(&member, data_dir, &mut recovered, without_files, suspects_unknown_logs).await?
             }
         };
         warn_if_too_many_partitions(&image, config.limits().partitions);
@@ -230,6 +222,7 @@ impl Core {
             .pair()
             .await
             .map_err(StartError::io("cannot pair the journal directory with the data directories"))?;
+        let sender = config.cluster.is_some().then_some(sender);
         let early = self.distribute_logs(recovered, &image, &locations, directories, sender).await?;
         journal_dir
             .finish(self.0.failure.clone())
@@ -237,26 +230,7 @@ impl Core {
             .map_err(StartError::io("cannot record the location of the journals"))?;
         early.into_iter().for_each(|message| self.receive(message));
         self.hold_locks(lock_files);
-        Ok((source, image))
-    }
-
-    async fn open_metadata(
-        &self,
-        data_dir: &Path,
-        cluster_id: Option<ChosenClusterId>,
-    ) -> Result<MetadataSource, StartError> {
-        let config = self.config();
-        if let Some(cluster) = &config.cluster {
-            return self
-                .join(cluster, data_dir, cluster_id)
-                .await
-                .map(|(member, sender)| MetadataSource::Cluster(member, sender, data_dir.to_owned()));
-        }
-        let controller =
-            SingleNodeController::open(self.io().clone(), data_dir, config.settings.clone(), cluster_id.as_ref()).await;
-        let mut controller = controller.map_err(|error| StartError(error.to_string()))?;
-        controller.set_limits(config.limits());
-        Ok(MetadataSource::SingleNode(Box::new(controller)))
+        Ok(Started { member, data_dir: data_dir.to_owned(), image })
     }
 
     /// Recovers the partitions' state from all journals (write-ahead logs) at startup. Journal `n` is read by shard

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
-use super::{MAX_REQUESTS_PER_COMMIT, QuorumError, decode_records, too_many_changes};
+use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
@@ -25,7 +25,10 @@ use crate::io::{Instant, Io, YieldBudget};
 use crate::link::frame::Sender;
 use crate::metadata::records::encode_all;
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
+use crate::protocol::{ApiError, ErrorCode};
 
+/// Maximum number of controller requests that share one entry.
+const MAX_REQUESTS_PER_COMMIT: usize = 1024;
 /// Delay between two batches of leader moves in an automatic preferred leader rebalance.
 const REBALANCE_STEP: Duration = Duration::from_secs(1);
 
@@ -36,6 +39,8 @@ pub(super) type Requester = (Sender, u64);
 /// them.
 struct Draft {
     controller: Controller,
+    records: Vec<MetadataRecord>,
+    /// The encoded `records`.
     data: Vec<u8>,
     changes_voters: bool,
 }
@@ -44,6 +49,8 @@ struct Draft {
 /// the node is the active controller, it also tracks broker sessions and pending requests.
 pub(super) struct QuorumController {
     io: Io,
+    /// True on a single node. Its broker has no session, and no other controller can take over.
+    is_single_node: bool,
     /// The controller's state as of the last applied metadata log entry.
     controller: Controller,
     /// The term of the last applied entry.
@@ -64,6 +71,9 @@ pub(super) struct QuorumController {
     queued: VecDeque<(Requester, ControllerRequest)>,
     /// The index of the Raft entry that is proposed but not yet applied, and when it was proposed.
     proposed: Option<(u64, Instant)>,
+    /// The outcome and the records of the proposed entry of a single node. No other leader can replace that entry, so
+    /// it need not be decoded and applied a second time.
+    outcome: Option<(Controller, Vec<MetadataRecord>)>,
     /// Controller replies that are held until the currently proposed Raft entry is committed and applied.
     waiting: Vec<(Requester, ControllerReply)>,
     /// When partition maintenance ([`ControllerRequest::MaintainPartitions`]) is next due, or `None` if it is not
@@ -77,9 +87,10 @@ pub(super) struct QuorumController {
 
 impl QuorumController {
     /// Creates an inactive controller with no entries applied.
-    pub(super) fn new(io: &Io, controller: Controller, sessions: Sessions) -> QuorumController {
+    pub(super) fn new(io: &Io, controller: Controller, sessions: Sessions, is_single_node: bool) -> QuorumController {
         QuorumController {
             io: io.clone(),
+            is_single_node,
             controller,
             applied_term: 0,
             delta: MetadataDelta::default(),
@@ -90,6 +101,7 @@ impl QuorumController {
             rejected: Vec::new(),
             queued: VecDeque::new(),
             proposed: None,
+            outcome: None,
             waiting: Vec::new(),
             maintenance_at: None,
             rebalance_at: None,
@@ -115,10 +127,9 @@ impl QuorumController {
         self.term
     }
 
-    /// Returns true while a request, a registration or the fencing of a broker is in progress.
-    pub(super) fn is_busy(&self) -> bool {
-        let has_requests = self.proposed.is_some() || !self.queued.is_empty() || !self.registrations.is_empty();
-        self.term.is_some() && (has_requests || self.sessions.is_fencing())
+    /// Returns true while a request or a registration is in progress.
+    pub(super) fn has_requests(&self) -> bool {
+        self.term.is_some() && (self.proposed.is_some() || !self.queued.is_empty() || !self.registrations.is_empty())
     }
 
     /// Returns and clears the metadata changes accumulated since the last call.
@@ -141,9 +152,23 @@ impl QuorumController {
     ///
     /// # Errors
     /// If the entry cannot be decoded or applied, for example because a newer software version wrote it.
-    pub(super) fn apply(&mut self, index: u64, term: u64, data: Bytes) -> io::Result<()> {
+    pub(super) fn apply(&mut self, index: u64, term: u64, mut data: Bytes) -> io::Result<()> {
+        if planted!(ProducerIdReused)
+            && self.term.is_none()
+            && let Ok([MetadataRecord::ProducerIds { .. }]) = MetadataRecord::decode_all(data.clone()).as_deref()
+        {
+            data = Bytes::new();
+        }
         if index as i64 == self.image().offset.max(0) + 1 {
-            apply(&mut self.controller, index, data)?.iter().for_each(|record| self.delta.add_record(record));
+            let records = match self.outcome.take() {
+                Some((mut controller, records)) => {
+                    controller.apply(&[], index as i64).expect("applying an empty list of records cannot fail");
+                    self.controller = controller;
+                    records
+                }
+                None => apply(&mut self.controller, index, data)?,
+            };
+            records.iter().for_each(|record| self.delta.add_record(record));
             self.applied_term = term;
         }
         Ok(())
@@ -225,26 +250,66 @@ impl QuorumController {
     /// until the previous entry has been applied.
     ///
     /// The callback `first` returns records to put at the start of the entry. The callback `propose` appends the entry
-    /// to the Raft log and returns its index.
+    /// to the Raft log and returns its index. If it fails, the requests that depend on the entry are rejected.
     pub(super) async fn propose_next(
         &mut self,
         first: impl FnOnce(&Controller) -> Vec<MetadataRecord>,
-        propose: impl FnOnce(Vec<u8>) -> u64,
+        propose: impl AsyncFnOnce(Vec<u8>) -> io::Result<u64>,
     ) {
         let now = self.io.now();
         if self.proposed.is_some() {
             return self.sessions.compensate_for_pause(now);
         }
-        let due = self.sessions.poll(now, self.controller.image());
+        let due = if self.is_single_node { None } else { self.sessions.poll(now, self.controller.image()) };
         if self.term.is_none() {
             return self.registrations.clear();
         }
         assert!(self.waiting.is_empty(), "responses for the previous entry must be released before the next proposal");
         let first = first(&self.controller);
         let (controller, data) = (self.controller.with_records(&first), encode_all(&first).into());
-        let mut draft = Draft { controller, data, changes_voters: !first.is_empty() };
+        let mut draft = Draft { controller, data, changes_voters: !first.is_empty(), records: first };
+        if !self.is_single_node {
+            self.supervise_brokers(&mut draft, due, now).await;
+        }
+        // A failover waits for the entry in flight, so requests do not make an entry larger than they must.
+        let full_at = draft.data.len().saturating_add(self.controller.limits().entry_bytes);
+        // The last requests of `waiting`, whose replies rest on records of this entry.
+        let mut dependent = Vec::new();
+        while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
+            && draft.data.len() <= full_at
+            && let Some((from, request)) = self.queued.front()
+            && let Some(reply) = self.add(&mut draft, request).await
+        {
+            self.waiting.push((*from, reply));
+            dependent.extend(self.queued.pop_front().filter(|_| !draft.data.is_empty()).map(|(_, request)| request));
+        }
+        // In a cluster, even a reply without records waits for an entry. Otherwise a deposed controller could confirm
+        // state that its successor has changed.
+        if draft.data.is_empty() && (self.waiting.is_empty() || self.is_single_node) {
+            return;
+        }
+        match propose(draft.data).await {
+            Ok(index) => {
+                self.proposed = Some((index, self.io.now()));
+                self.outcome = self.is_single_node.then_some((draft.controller, draft.records));
+            }
+            Err(error) => self.reject_last(&dependent, &error),
+        }
+    }
+
+    /// Replaces the last waiting replies, which are those of `requests`, by a retriable storage error.
+    fn reject_last(&mut self, requests: &[ControllerRequest], error: &io::Error) {
+        tracing::error!("failed to write to the metadata log ({error}); rejecting the pending metadata changes");
+        let error = ApiError::new(ErrorCode::KafkaStorageError, format!("The metadata log cannot be written: {error}"));
+        for ((_, reply), request) in self.waiting.iter_mut().rev().zip(requests.iter().rev()) {
+            *reply = request.rejected(&error);
+        }
+    }
+
+    /// Adds the changes that no client requests: the fencing or unfencing that is `due`, registrations and elections.
+    async fn supervise_brokers(&mut self, draft: &mut Draft, due: Option<ControllerRequest>, now: Instant) {
         if let Some(request) = due {
-            match self.add(&mut draft, &request).await {
+            match self.add(draft, &request).await {
                 Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
                 None => self.sessions.on_unfinished(draft.controller.image()),
                 Some(other) => tracing::error!(
@@ -253,33 +318,19 @@ impl QuorumController {
                 ),
             }
         }
-        self.process_registrations(&mut draft).await;
+        self.process_registrations(draft).await;
         if draft.data.is_empty() && self.maintenance_at.take_if(|at| *at <= now).is_some() {
-            let reply = self.add(&mut draft, &ControllerRequest::MaintainPartitions).await;
+            let reply = self.add(draft, &ControllerRequest::MaintainPartitions).await;
             self.maintenance_at = reply.is_none().then_some(now);
         }
         if self.rebalance_at.is_some_and(|at| at <= now) {
             let before = draft.data.len();
-            self.add(&mut draft, &ControllerRequest::RebalanceLeaders).await;
+            self.add(draft, &ControllerRequest::RebalanceLeaders).await;
             // One step moves a limited number of leaders, so continue soon if any moved.
             self.rebalance_at =
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
-        self.restore_leaders(&mut draft).await;
-        // A failover waits for the entry in flight, so requests do not make an entry larger than they must.
-        let full_at = draft.data.len().saturating_add(self.controller.limits().entry_bytes);
-        while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
-            && draft.data.len() <= full_at
-            && let Some((from, request)) = self.queued.front()
-            && let Some(reply) = self.add(&mut draft, request).await
-        {
-            self.waiting.push((*from, reply));
-            self.queued.pop_front();
-        }
-        // Even a reply without records waits for an entry. Otherwise a deposed controller could confirm state that its
-        // successor has changed.
-        self.proposed =
-            (!draft.data.is_empty() || !self.waiting.is_empty()).then(|| (propose(draft.data), self.io.now()));
+        self.restore_leaders(draft).await;
     }
 
     /// Gives returning brokers their preferred leaderships back, if `auto.leader.rebalance.enable` is set.
@@ -326,7 +377,8 @@ impl QuorumController {
         }
         let bytes = encode_all(&records);
         if bytes.len() > MAX_ENTRY_BYTES {
-            return Some(request.rejected(&too_many_changes()));
+            let error = ApiError::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.");
+            return Some(request.rejected(&error));
         }
         let changes_voters = records.iter().any(|record| matches!(record, MetadataRecord::Voter { .. }));
         if draft.data.len() + bytes.len() > MAX_ENTRY_BYTES || (changes_voters && draft.changes_voters) {
@@ -338,6 +390,7 @@ impl QuorumController {
         records.iter().filter(affects_roles).for_each(|record| tracing::debug!(?record, "proposing metadata record"));
         draft.changes_voters |= changes_voters;
         draft.data.extend_from_slice(&bytes);
+        draft.records.extend(records);
         draft.controller = after;
         reply
     }

@@ -23,9 +23,17 @@ pub struct Identity {
     /// A random id generated when the directory was initialized.
     pub directory_id: Uuid,
     /// The node ids in `--controllers` at the first startup. Includes this node if it is an initial controller.
+    /// Empty on a single node, until its first startup with `--controllers`.
     pub controllers: BTreeSet<i32>,
 }
 fields!(Identity { node_id, directory_id, controllers });
+
+impl Identity {
+    /// Returns true if the directory has only ever been used by a single node.
+    pub(super) fn is_single_node(&self) -> bool {
+        self.controllers.is_empty()
+    }
+}
 
 /// The record that creates a cluster: its id and initial voters. A data directory that stores one never accepts
 /// another.

@@ -11,6 +11,8 @@
 //! Even non-voters run Raft, so that they can respond as soon as they become voters. They get their metadata directly
 //! from the active controller, as do voters too far behind to catch up from its log. A node's metadata can therefore be
 //! newer than its own Raft log.
+//!
+//! A single node does only steps 2 to 4, for its own requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,8 +32,9 @@ use super::storage::metadata_log::COMPACT_AFTER_BYTES;
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
 use super::voter::Voter;
 use crate::controller::sessions::Sessions;
-use crate::controller::{Controller, ControllerReply};
+use crate::controller::{Controller, ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};
+use crate::limits::FILE_CHECK_INTERVAL;
 use crate::link::connection::{RECONNECT_DELAY, TrafficClass};
 use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, PeerMessage, Peers};
@@ -189,24 +192,10 @@ impl<'a> EventLoop<'a> {
         )))
     }
 
-    /// Runs the event loop after bootstrap. Returns only on a fatal error.
-    pub(super) async fn run(&mut self, mut log: RaftLog) -> io::Result<()> {
+    /// Runs the event loop of a cluster's node after bootstrap. Returns only on a fatal error.
+    pub(super) async fn run(&mut self, log: RaftLog) -> io::Result<()> {
         let (io, began) = (self.io, self.io.now());
-        let mut controller = Controller::new(self.config.settings.clone());
-        controller.set_limits(self.config.limits);
-        let mut active = QuorumController::new(io, controller, Sessions::new(io.now(), self.config.timing));
-        log.take_snapshot().try_for_each(|part| active.receive_snapshot_part(part))?;
-        let bootstrap =
-            log.persistent().bootstrap.clone().expect("the event loop must not run without a bootstrap record");
-        let mut components = Components {
-            bootstrap,
-            voter: Voter::new(io, log),
-            active,
-            publisher: Publisher::new(io),
-            announced: None,
-        };
-        // Apply the stored entries first, so that Raft knows the current voters before its first tick.
-        self.advance(&mut components).await?;
+        let mut components = self.replay(log).await?;
         loop {
             let seen = self.member.notify.generation();
             let offset_before = components.active.image().offset;
@@ -227,16 +216,12 @@ impl<'a> EventLoop<'a> {
             components.voter.tick();
             self.advance(&mut components).await?;
             if components.voter.has_vote() {
-                let first = |controller: &Controller| self.first_records(controller, &components.bootstrap);
-                components.active.propose_next(first, |data| components.voter.propose(data)).await;
+                self.propose(&mut components).await;
                 self.announce(&mut components);
                 self.advance(&mut components).await?;
             }
             self.send_to_peers(&mut components);
-            components
-                .voter
-                .compact_if_grown(&components.active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES))
-                .await?;
+            self.compact_if_grown(&mut components).await?;
             components.voter.persist_peer_progress().await?;
             self.send_hellos(false);
             self.check_bootstrap_failed(components.voter.log()).await?;
@@ -253,10 +238,87 @@ impl<'a> EventLoop<'a> {
         }
     }
 
+    /// Runs the event loop of a single node, which has no messages or timers to handle. Returns only on a fatal error.
+    pub(super) async fn run_alone(&mut self, log: RaftLog) -> io::Result<()> {
+        let own = self.peers.identity();
+        let mut components = self.replay(log).await?;
+        components.voter.tick();
+        self.advance(&mut components).await?;
+        let term =
+            components.active.term().ok_or(io::Error::other("the metadata log does not give this node a vote"))?;
+        // The member considers its metadata current once it has heard from an active controller.
+        let heartbeat =
+            ControllerHeartbeat { term, committed: components.active.image().offset, nonce: 0, lease: None };
+        self.peers.reply(own, Message::ControllerHeartbeat(heartbeat));
+        loop {
+            let seen = self.member.notify.generation();
+            let requests = self.member.loopback.borrow_mut().take_requests();
+            for (number, request) in requests {
+                match request {
+                    ControllerRequest::Operations(json) => self.member.driver.submit((own, number), &json),
+                    request => components.active.enqueue((own, number), request),
+                }
+            }
+            self.propose(&mut components).await;
+            self.advance(&mut components).await?;
+            let offset = components.active.image().offset;
+            for ((_, number), reply) in self.member.driver.take_replies() {
+                self.member.loopback.borrow_mut().hold(number, offset, reply);
+            }
+            self.member.loopback.borrow_mut().release(self.member.published());
+            if let Some((node, number, report)) = self.member.load_report.take() {
+                self.member.driver.on_load_report(node, number, report);
+            }
+            self.compact_if_grown(&mut components).await?;
+            components.voter.log().forget_entries(offset as u64);
+            if components.active.has_requests() {
+                self.io.yield_now().await;
+                continue;
+            }
+            or(self.member.notify.notified_since(seen), self.io.sleep(FILE_CHECK_INTERVAL)).await;
+            if self.member.notify.generation() == seen {
+                components.voter.log().check_writable()?;
+            }
+        }
+    }
+
+    /// Starts Raft and the controller. Applies the stored entries, so that Raft knows the current voters before its
+    /// first tick.
+    async fn replay(&mut self, mut log: RaftLog) -> io::Result<Components> {
+        let io = self.io;
+        let mut controller = Controller::new(self.config.settings.clone());
+        controller.set_limits(self.config.limits);
+        let sessions = Sessions::new(io.now(), self.config.timing);
+        let mut active = QuorumController::new(io, controller, sessions, self.config.is_single_node());
+        log.take_snapshot().try_for_each(|part| active.receive_snapshot_part(part))?;
+        let bootstrap =
+            log.persistent().bootstrap.clone().expect("the event loop must not run without a bootstrap record");
+        let mut components = Components {
+            bootstrap,
+            voter: Voter::new(io, log),
+            active,
+            publisher: Publisher::new(io),
+            announced: None,
+        };
+        self.advance(&mut components).await?;
+        Ok(components)
+    }
+
+    /// Lets the controller propose its next entry, if it is active.
+    async fn propose(&self, Components { bootstrap, voter, active, .. }: &mut Components) {
+        let first = |controller: &Controller| self.first_records(controller, bootstrap);
+        active.propose_next(first, async |data| voter.propose(data).await).await;
+    }
+
+    async fn compact_if_grown(&self, Components { voter, active, .. }: &mut Components) -> io::Result<()> {
+        voter.compact_if_grown(active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES)).await
+    }
+
     /// Returns when the next iteration must run if no message arrives. `offset_before` is the metadata offset at the
     /// start of this iteration. Periodic work that needs no precision, such as rebalancing, runs with Raft's ticks.
     fn next_deadline(&self, Components { voter, active, publisher, .. }: &Components, offset_before: i64) -> Instant {
-        let is_busy = active.image().offset != offset_before || active.is_busy() || publisher.holds_replies();
+        let has_work = active.has_requests() || active.sessions.is_fencing() || publisher.holds_replies();
+        let is_busy = has_work || active.image().offset != offset_before;
         // The sessions treat a gap of one heartbeat interval between iterations as a pause of the process.
         let max_sleep = if is_busy { POLL_INTERVAL } else { POLL_INTERVAL.max(self.config.timing.heartbeat / 4) };
         let deadline = voter.next_deadline().min(self.io.now() + max_sleep);
@@ -352,9 +414,11 @@ impl<'a> EventLoop<'a> {
 
     /// Returns the metadata records that initialize a new cluster, such as those for its initial voters. They must be
     /// the first records in the Raft log. The result is empty if the cluster is already initialized.
+    ///
+    /// A single node has no address, so it records its vote only when it becomes the first node of a cluster.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
         let mut records = controller.bootstrap_records(|| bootstrap.cluster_id, self.cluster_id.expected());
-        if controller.image().voters.is_empty() {
+        if controller.image().voters.is_empty() && !self.config.is_single_node() {
             for (id, directory_id) in &bootstrap.voters {
                 let address = self.config.controllers.get(id).cloned().unwrap_or_default();
                 records.push(MetadataRecord::Voter {
@@ -482,10 +546,7 @@ impl<'a> EventLoop<'a> {
 
     /// Persists and sends Raft's output, applies newly committed entries, and makes the resulting metadata image
     /// available to the rest of the node.
-    async fn advance(
-        &mut self,
-        Components { bootstrap, voter, active, publisher, .. }: &mut Components,
-    ) -> io::Result<()> {
+    async fn advance(&mut self, Components { voter, active, publisher, .. }: &mut Components) -> io::Result<()> {
         for entry in voter.advance(|to, message, stored| self.peers.send(to, Message::Raft(message, stored))).await? {
             active.apply(entry.index, entry.term, entry.data)?;
         }
@@ -504,16 +565,22 @@ impl<'a> EventLoop<'a> {
         }
         self.member.is_active.set(term.is_some());
         for (to, mut reply) in active.set_term(term) {
+            if self.config.is_single_node() {
+                self.member.loopback.borrow_mut().hold(to.1, image.offset, reply);
+                continue;
+            }
             if let (ControllerReply::DescribeQuorum(Ok(state)), Some(term)) = (&mut reply, active.term()) {
                 *state = Some(publisher.describe(&image, own.node_id, term));
             }
             publisher.hold(to, image.offset, reply);
         }
-        voter.sync_voters(&image, bootstrap);
+        voter.sync_voters(&image);
         self.member.set_receiving(active.receiving());
         if image.offset > self.member.image().offset {
             self.cluster_id.check(&image.cluster_id).map_err(io::Error::other)?;
-            if let Some((feature, level)) = features::unsupported(&image) {
+            if image.features != self.member.image().features
+                && let Some((feature, level)) = features::unsupported(&image)
+            {
                 return Err(io::Error::other(format!(
                     "the cluster has finalized {feature} at level {level}, which this version of Corelog \
                      does not support; upgrade this node"

@@ -4,6 +4,9 @@
 //! It consists of four tasks. The event loop (`super::event_loop`) may wait for the disk. The others never do: one sends
 //! the node's heartbeats, one forwards its controller requests (`super::forwarder`), and one drives the cluster's
 //! operations while the node is the active controller (`super::driver`).
+//!
+//! A single node is the only voter of its quorum. It sends no heartbeats, and its requests take a shorter way
+//! (`super::loopback`). `engine/docs/replication.md` lists the differences.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,6 +24,7 @@ use super::cluster_id::ChosenClusterId;
 use super::driver::{Driver, DriverInbox};
 use super::event_loop::EventLoop;
 use super::forwarder::{ControllerContact, Forwarder};
+use super::loopback::Loopback;
 pub use super::message::Lease;
 use super::message::{ControllerHeartbeat, Message, NodeHeartbeat};
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
@@ -63,12 +67,12 @@ pub struct MemberConfig {
     /// The metadata log directory.
     pub directory: PathBuf,
     /// The initial controllers, as `HOST:PORT` by node id. Once the cluster exists, the metadata defines the voters and
-    /// this list only helps to find them (rule F7 in `engine/docs/replication.md`).
+    /// this list only helps to find them (rule F7 in `engine/docs/replication.md`). Empty on a single node.
     pub controllers: BTreeMap<i32, String>,
     /// The id that the cluster must have, or `None` to accept any.
     pub cluster_id: Option<ChosenClusterId>,
-    /// The address on which this node accepts connections from other nodes.
-    pub listen: SocketAddr,
+    /// The address on which this node accepts connections from other nodes. `None` on a single node.
+    pub listen: Option<SocketAddr>,
     /// How this node authenticates other nodes.
     pub trust: Trust,
     /// The node's static settings, including its id.
@@ -84,6 +88,10 @@ pub struct MemberConfig {
 }
 
 impl MemberConfig {
+    pub(super) fn is_single_node(&self) -> bool {
+        self.controllers.is_empty()
+    }
+
     pub(super) fn is_sole_controller(&self) -> bool {
         self.controllers.keys().eq([&self.settings.node_id])
     }
@@ -171,6 +179,9 @@ pub struct Member {
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
     forward_notify: Notify,
+    /// True on a single node, whose requests go to `loopback` instead of `forwarder`.
+    is_single_node: Cell<bool>,
+    pub(super) loopback: RefCell<Loopback>,
 
     pub(super) driver: DriverInbox,
     /// The unanswered request for a load report: the controller's node id and the request's number.
@@ -186,27 +197,27 @@ impl Member {
     /// # Errors
     /// A message for the operator. The process must then exit.
     pub async fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> io::Result<()> {
-        let (mut log, single_node_image) = RaftLog::open(&io, &config.directory).await?;
-        if let Some(image) = single_node_image {
-            convert_single_node(&io, &mut log, &image, &config).await?;
-        }
+        self.is_single_node.set(config.is_single_node());
+        let mut log = RaftLog::open(&io, &config.directory).await?;
         let identity = identity(&io, &mut log, &config).await?;
         let (node_id, directory_id, incarnation) =
             (identity.node_id, identity.directory_id, random_id(&mut || io.random_u64()));
-        log.append(vec![RaftLogRecord::Started(incarnation)]).await?;
+        if !config.is_single_node() {
+            log.append(vec![RaftLogRecord::Started(incarnation)]).await?;
+        }
         let cluster_id = log.persistent().bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id).unwrap_or_default();
         let sender = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
         let own = Greeting { sender, offer: VersionOffer::new(Version::V1, config.settings.max_version()) };
-        let listener = io.listen(config.listen).await.map_err(|error| {
-            io::Error::other(format!(
-                "cannot listen for other nodes on address {}: {error}; see --cluster-listen",
-                config.listen
-            ))
-        })?;
         let (member, peers_io) = (self.clone(), io.clone());
-        let peers = Peers::start(&io, config.trust.clone(), own, listener, config.max_unauthenticated, move |event| {
-            member.receive(&peers_io, event)
-        });
+        let peers = Peers::new(&io, config.trust.clone(), own, move |event| member.receive(&peers_io, event));
+        if let Some(address) = config.listen {
+            let listener = io.listen(address).await.map_err(|error| {
+                io::Error::other(format!(
+                    "cannot listen for other nodes on address {address}: {error}; see --cluster-listen"
+                ))
+            })?;
+            peers.accept_on(listener, config.max_unauthenticated);
+        }
         let mut event_loop = EventLoop::new(&self, &io, &config, &peers, identity, &log);
         let participate = async {
             event_loop.bootstrap(&mut log).await?;
@@ -215,8 +226,14 @@ impl Member {
             self.joined.replace(Some(Joined { sender: peers.identity(), directory_id, incarnations }));
             self.changed.notify();
             let driver = Driver::new(&self, &io, &config.settings, &peers);
+            if config.is_single_node() {
+                return or(event_loop.run_alone(log), driver.run()).await;
+            }
             or(event_loop.run(log), or(self.node_heartbeat(&io, &config, &peers), driver.run())).await
         };
+        if config.is_single_node() {
+            return participate.await;
+        }
         let too_old = async { Err(io::Error::other(peers.too_old().await)) };
         or(participate, or(self.forward(&io, &peers), too_old)).await
     }
@@ -253,9 +270,13 @@ impl Member {
         self.controller.get().map(|contact| contact.at)
     }
 
-    /// Sends a request to the active controller. The reply is `REQUEST_TIMED_OUT` if none responds; the change may
-    /// still take effect.
+    /// Sends a request to the active controller. In a cluster, the reply is `REQUEST_TIMED_OUT` if none responds; the
+    /// change may still take effect.
     pub fn request(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
+        if self.is_single_node.get() {
+            self.notify.notify();
+            return self.loopback.borrow_mut().submit(request);
+        }
         self.forward_notify.notify();
         self.forwarder.borrow_mut().submit(io.now(), request)
     }
@@ -311,6 +332,11 @@ impl Member {
         self.image()
     }
 
+    /// Returns true once [`Member::start_publishing`] has been called.
+    pub(crate) fn is_publishing(&self) -> bool {
+        self.published.get().is_some()
+    }
+
     /// Waits for a metadata image newer than the one that clients see, and returns it with the changes between the two.
     pub(crate) async fn next_image(&self) -> NewImage {
         let image =
@@ -334,6 +360,7 @@ impl Member {
         );
         assert!(offset <= self.image().offset, "metadata offset {offset} was published before it was applied");
         self.published.set(Some(offset));
+        self.loopback.borrow_mut().release(offset);
         self.emit_leases();
         self.notify_all();
     }
@@ -366,7 +393,7 @@ impl Member {
         self.changed.wait_until(|| is_out().then_some(())).await;
     }
 
-    fn published(&self) -> i64 {
+    pub(super) fn published(&self) -> i64 {
         self.published.get().unwrap_or_else(|| self.image().offset)
     }
 
@@ -562,47 +589,39 @@ impl Member {
     }
 }
 
-/// Atomically converts a single-node metadata log into the Raft log of a cluster with one voter.
-async fn convert_single_node(
-    io: &Io,
-    log: &mut RaftLog,
-    image: &MetadataImage,
-    config: &MemberConfig,
-) -> io::Result<()> {
-    let (node_id, directory) = (config.settings.node_id, config.directory.display());
-    if !config.is_sole_controller() {
-        return Err(io::Error::other(format!(
-            "metadata log directory {directory} holds single-node data. To convert this node to a cluster, start \
-             with only --controllers {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new \
-             voter. To join another cluster, empty the directory"
-        )));
-    }
-    let cluster_id = image.instance_id.parse().map_err(|_| {
-        io::Error::other(format!("the metadata log in {directory} does not contain a valid cluster id"))
-    })?;
-    let identity =
-        Identity { node_id, directory_id: random_id(&mut || io.random_u64()), controllers: [node_id].into() };
-    let bootstrap = BootstrapRecord { cluster_id, voters: [(node_id, identity.directory_id)].into() };
-    log.init_from_image(identity, bootstrap, image).await?;
-    tracing::info!(
-        "converted this standalone broker's metadata to cluster mode, so other nodes can join; this node is the only \
-         voter of the controller quorum"
-    );
-    Ok(())
-}
-
 /// Returns this node's identity: its node id, directory id and initial controller list. Loads it from `log` and checks
-/// it against `config`, or creates it at the first startup.
+/// it against `config`, or creates it at the first startup. A single node needs no agreement with other nodes, so it
+/// also creates its bootstrap record.
 ///
 /// The identity must be durable before the node sends any message (rule F0 in `engine/docs/replication.md`).
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();
+    if config.is_single_node() {
+        let reserved = log.reserve_startup().await;
+        reserved
+            .map_err(|error| io::Error::other(format!("cannot extend the metadata log in {directory}: {error}")))?;
+    }
     let error = match log.persistent().identity.clone() {
         Some(stored) if stored.node_id != node_id => format!(
             "metadata log directory {directory} belongs to node {0}, but this is node {node_id}; start with \
              --node-id {0}, or with another --data-dir",
             stored.node_id
+        ),
+        Some(stored) if config.is_single_node() && !stored.is_single_node() => format!(
+            "metadata log directory {directory} belongs to a node of a cluster, but this broker was started as a \
+             single node; start the broker with --controllers"
+        ),
+        Some(stored) if stored.is_single_node() && config.is_sole_controller() => {
+            let identity = Identity { controllers: list, ..stored };
+            log.append(vec![RaftLogRecord::Identity(identity.clone())]).await?;
+            tracing::info!("this single node is now the only voter of a cluster, which other nodes can join");
+            return Ok(identity);
+        }
+        Some(stored) if stored.is_single_node() && !config.is_single_node() => format!(
+            "metadata log directory {directory} holds single-node data. To convert this node to a cluster, start \
+             with only --controllers {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new \
+             voter. To join another cluster, empty the directory"
         ),
         Some(stored) if stored.controllers != list && log.persistent().bootstrap.is_none() => format!(
             "metadata log directory {directory} was initialized with the controllers {:?}, but --controllers now \
@@ -615,7 +634,13 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
             if planted!(IdentityNotDurable) {
                 return Ok(identity);
             }
-            return log.append(vec![RaftLogRecord::Identity(identity.clone())]).await.map(|()| identity);
+            let mut records = vec![RaftLogRecord::Identity(identity.clone())];
+            if identity.is_single_node() {
+                let cluster_id = random_id(&mut || io.random_u64());
+                let voters = [(node_id, identity.directory_id)].into();
+                records.push(RaftLogRecord::Bootstrap(BootstrapRecord { cluster_id, voters }));
+            }
+            return log.append(records).await.map(|()| identity);
         }
     };
     Err(io::Error::other(error))

@@ -355,7 +355,7 @@ impl Publisher {
 
 impl Snapshot {
     fn of(active: &QuorumController) -> Snapshot {
-        let parts = snapshot_batches(active.image()).into_iter().map(|(_, records)| records).collect();
+        let parts = snapshot_batches(active.image());
         Snapshot { index: active.image().offset as u64, term: active.applied_term(), parts, used: Instant::default() }
     }
 

@@ -1,23 +1,106 @@
+//! Tests of a single node's quorum member. `engine/tests/cluster` tests quorums of several nodes.
+
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
+use super::member::{Member, MemberConfig};
+use super::storage::metadata_log::MetadataLog;
 use super::*;
-use crate::controller::{NewTopic, ProducerIds, TopicName};
+use crate::controller::sessions::SessionTiming;
+use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic, ProducerIds, TopicName};
 use crate::io::sim::{CrashKind, Faults, NodeId, World};
+use crate::io::{Class, Io};
 use crate::metadata::brokers::Broker;
-use crate::protocol::Uuid;
+use crate::protocol::{ErrorCode, Uuid};
 
-async fn open(io: Io) -> SingleNodeController {
-    let settings = Settings::new(1, BTreeMap::new()).expect("the default settings must be valid");
-    SingleNodeController::open(io, Path::new("/"), settings, None).await.expect("the metadata log must open")
+const DIRECTORY: &str = "/@metadata";
+
+/// Node 1 in a simulation of its own.
+struct Node {
+    world: Rc<World>,
+    id: NodeId,
+    member: Rc<Member>,
+    /// The reason why the member has stopped.
+    failure: Rc<RefCell<Option<String>>>,
 }
 
-/// Opens the controller and registers its single broker, as startup does.
-async fn start(io: Io) -> SingleNodeController {
-    let mut controller = open(io).await;
-    let broker = Broker { id: 1, shards: 1, ..Broker::default() };
-    controller.handle(ControllerRequest::RegisterBroker(broker)).await;
-    controller
+impl Node {
+    fn new(seed: u64) -> Node {
+        let world = Rc::new(World::new(seed, Faults::none()));
+        Node { id: world.add_node(), world, member: Rc::default(), failure: Rc::default() }
+    }
+
+    /// Kills the node and runs a new member, with the ids in `controllers` as `--controllers`.
+    fn open(&mut self, controllers: &[i32]) -> Result<(), String> {
+        self.crash(CrashKind::Kill);
+        let address = SocketAddr::new(self.world.address(self.id), 9093);
+        let config = MemberConfig {
+            directory: DIRECTORY.into(),
+            controllers: controllers.iter().map(|id| (*id, address.to_string())).collect(),
+            cluster_id: None,
+            listen: controllers.first().map(|_| address),
+            trust: Default::default(),
+            settings: Settings::new(1, BTreeMap::new()).expect("the default settings must be valid"),
+            timing: SessionTiming::default(),
+            limits: MetadataLimits::NONE,
+            max_unauthenticated: 64,
+            snapshot_after_bytes: None,
+        };
+        self.member = Rc::default();
+        let io = self.world.io(self.id, 0);
+        let run = self.member.clone().run(io.clone(), config);
+        let failure = self.failure.clone();
+        io.spawn(Class::Foreground, async move {
+            let error = run.await.err();
+            failure.replace(error.map(|error| error.to_string()));
+        });
+        let is_over = || self.member.last_controller_contact().is_some() || self.failure.borrow().is_some();
+        assert!(self.world.run_until(Duration::from_secs(10), is_over), "the member must start or fail");
+        self.failure.take().map_or(Ok(()), Err)
+    }
+
+    /// Starts as a single node and registers the broker, as startup does.
+    fn start(&mut self) {
+        self.open(&[]).expect("a single node must start");
+        self.request(ControllerRequest::RegisterBroker(Broker { id: 1, shards: 1, ..Broker::default() }));
+    }
+
+    fn crash(&self, kind: CrashKind) {
+        if self.world.is_running(self.id) {
+            self.world.crash(self.id, kind);
+            self.world.run_for(Duration::from_secs(1));
+        }
+    }
+
+    /// Sends all `requests` at once, and waits for their replies.
+    fn request_all(&self, requests: Vec<ControllerRequest>) -> Vec<ControllerReply> {
+        let member = self.member.clone();
+        self.world.block_on(self.id, async move |io: Io| {
+            let pending: Vec<_> = requests.into_iter().map(|request| member.request(&io, request)).collect();
+            let mut replies = Vec::new();
+            for reply in pending {
+                replies.push(reply.await.expect("every request must get a reply"));
+            }
+            replies
+        })
+    }
+
+    fn request(&self, request: ControllerRequest) -> ControllerReply {
+        self.request_all(vec![request]).remove(0)
+    }
+
+    /// Returns the metadata without its offset, which every election advances.
+    fn content(&self) -> Vec<MetadataRecord> {
+        self.member.image().to_records()
+    }
+
+    fn log_file(&self) -> Vec<u8> {
+        self.world.file_content(self.id, &Path::new(DIRECTORY).join("log-a")).expect("the metadata log must exist")
+    }
 }
 
 fn create(name: &str, partitions: i32) -> ControllerRequest {
@@ -36,107 +119,192 @@ fn ids(reply: &ControllerReply) -> ProducerIds {
     }
 }
 
-fn image_of(world: &World, node: NodeId) -> MetadataImage {
-    let image = world.block_on(node, async |io: Io| MetadataImage::clone(&open(io).await.image()));
-    world.stop(node);
-    image
+fn error_of(reply: &ControllerReply) -> ErrorCode {
+    let error = match reply {
+        ControllerReply::CreateTopics(created) => created[0].result.as_ref().err(),
+        ControllerReply::DeleteTopics(deleted) => deleted[0].result.as_ref().err(),
+        other => panic!("expected a reply about a topic, got {other:?}"),
+    };
+    error.map_or(ErrorCode::None, |error| error.error)
 }
 
 #[test]
-fn requests_of_one_commit_see_each_other() {
-    let world = World::new(1, Faults::none());
-    let node = world.add_node();
-    let image = world.block_on(node, async |io: Io| {
-        let mut controller = start(io).await;
-        let appended = controller.log.last_index();
-        let requests = vec![create("a", 2), create("a", 3), delete("a"), create("a", 5), create("b", 1)];
-        let (replies, image) = controller.handle_all(requests).await;
-        let is_ok = |reply: &ControllerReply| match reply {
-            ControllerReply::CreateTopics(created) => created[0].result.is_ok(),
-            ControllerReply::DeleteTopics(deleted) => deleted[0].result.is_ok(),
-            _ => false,
-        };
-        assert_eq!(replies.iter().map(is_ok).collect::<Vec<_>>(), [true, false, true, true, true]);
-        let (image, delta) = image.expect("the requests must produce a new image");
-        let [a, b] = ["a", "b"].map(|name| image.names[name]);
-        assert_eq!(delta.topics.len(), 3, "the delta must include the deleted first topic 'a'");
-        assert!(delta.topics.contains(&a) && delta.topics.contains(&b));
-        assert_eq!(image.topic("a").expect("topic 'a' must exist").partitions.len(), 5);
-        assert_eq!(image.offset, controller.log.last_index());
-        assert!(image.offset > appended);
-        let (_, unchanged) = controller.handle(create("a", 1)).await;
-        assert_eq!(unchanged, None);
-        MetadataImage::clone(&image)
-    });
-    world.stop(node);
-    assert_eq!(image.cluster_id.len(), 22);
-    assert_eq!(image_of(&world, node), image);
+fn requests_of_one_entry_see_each_other() {
+    let mut node = Node::new(1);
+    node.start();
+    let offset = node.member.image().offset;
+    let replies = node.request_all(vec![create("a", 2), create("a", 3), delete("a"), create("a", 5), create("b", 1)]);
+    let is_ok = |reply| error_of(reply) == ErrorCode::None;
+    assert_eq!(Vec::from_iter(replies.iter().map(is_ok)), [true, false, true, true, true]);
+    let image = node.member.image();
+    assert_eq!(image.topic("a").expect("topic 'a' must exist").partitions.len(), 5);
+    assert_eq!((image.offset, image.cluster_id.len()), (offset + 1, 22));
 }
 
 #[test]
-fn restart_recovers_the_published_image() {
-    for seed in 0..40 {
-        let world = World::new(seed, Faults::none());
-        let node = world.add_node();
-        let mut cluster_id = None;
+fn only_changes_touch_the_disk_and_they_wait_for_no_timer() {
+    let mut node = Node::new(1);
+    let began = node.world.now();
+    node.start();
+    node.request(create("first", 1));
+    node.request(create("second", 1));
+    let took = node.world.now().since(began);
+    assert!(took < Duration::from_millis(50), "the start and two changes took {took:?}");
+    let operations = node.world.disk_operations(node.id);
+    assert_eq!(error_of(&node.request(create("first", 1))), ErrorCode::TopicAlreadyExists);
+    node.request(ControllerRequest::DescribeQuorum);
+    node.world.run_for(Duration::from_mins(20));
+    assert_eq!(node.world.disk_operations(node.id), operations);
+}
+
+#[test]
+fn restart_recovers_every_acknowledged_change() {
+    for seed in 0..20 {
+        let mut node = Node::new(seed);
+        let mut last_id = -1;
         for round in 0..4 {
-            let kind = if (seed + round) % 2 == 0 { CrashKind::PowerLoss } else { CrashKind::Kill };
-            let published = world.block_on(node, async move |io: Io| {
-                let mut controller = start(io).await;
-                let mut last_id = -1;
-                for n in 0..10 {
-                    controller.handle(create(&format!("t{round}-{n}"), 1 + n)).await;
-                    let (reply, _) = controller.handle(ControllerRequest::AllocateProducerIds { count: 10 }).await;
-                    assert!(ids(&reply).first > last_id, "producer ids must not be reused");
-                    last_id = ids(&reply).first;
-                }
-                controller.handle(delete(&format!("t{round}-{}", seed % 10))).await;
-                MetadataImage::clone(&controller.image())
-            });
-            world.crash(node, kind);
-            world.run_for(Duration::from_secs(1));
-            let found = image_of(&world, node);
-            assert_eq!(found, published, "seed {seed}, round {round}");
-            assert_eq!(found.topics.size(), 9 * (round as usize + 1));
-            assert_eq!(*cluster_id.get_or_insert(found.cluster_id.clone()), found.cluster_id);
+            node.start();
+            for n in 0..10 {
+                node.request(create(&format!("t{round}-{n}"), 1 + n));
+                let first = ids(&node.request(ControllerRequest::AllocateProducerIds { count: 10 })).first;
+                assert!(first > last_id, "producer ids must not be reused");
+                last_id = first;
+            }
+            node.request(delete(&format!("t{round}-{}", seed % 10)));
+            let acknowledged = node.content();
+            node.crash(if (seed + round) % 2 == 0 { CrashKind::PowerLoss } else { CrashKind::Kill });
+            node.open(&[]).expect("a single node must restart");
+            assert_eq!(node.content(), acknowledged, "seed {seed}, round {round}");
+            assert_eq!(node.member.image().topics.size(), 9 * (round as usize + 1));
         }
     }
 }
 
 #[test]
-fn a_grown_log_is_compacted() {
-    let world = World::new(1, Faults::none());
-    let node = world.add_node();
-    let published = world.block_on(node, async |io: Io| {
-        let mut controller = start(io).await;
-        controller.handle(create("kept", 3)).await;
-        for _ in 0..1300 {
-            controller.handle(ControllerRequest::AllocateProducerIds { count: 1000 }).await;
-        }
-        MetadataImage::clone(&controller.image())
-    });
-    world.stop(node);
-    assert_eq!(published.next_producer_id, 1_300_000);
-    let content = world.file_content(node, Path::new("/@metadata/log-a")).expect("the metadata log file must exist");
-    assert!(content.len() <= 3 << 20, "the log should have been compacted, but has {} bytes", content.len());
-    assert_eq!(image_of(&world, node), published);
+fn a_log_of_small_entries_is_compacted() {
+    let mut node = Node::new(1);
+    node.start();
+    node.request(create("kept", 3));
+    for _ in 0..1300 {
+        node.request(ControllerRequest::AllocateProducerIds { count: 1000 });
+    }
+    assert_eq!(node.member.image().next_producer_id, 1_300_000);
+    let bytes = node.log_file().len();
+    assert!(bytes <= 3 << 20, "the log should have been compacted, but has {bytes} bytes");
+    let acknowledged = node.content();
+    node.open(&[]).expect("a single node must restart");
+    assert_eq!(node.content(), acknowledged);
 }
 
 #[test]
-fn disk_failure_rejects_request_and_publishes_nothing() {
-    let world = World::new(1, Faults::none());
-    let node = world.add_node();
-    let mut controller = world.block_on(node, start);
-    world.set_faults(Faults { write_error: 1.0, ..Faults::none() });
-    let failed = world.block_on(node, async move |_| {
-        let (reply, image) = controller.handle(create("t", 1)).await;
-        assert_eq!(image, None);
-        assert!(controller.has_failed());
-        assert_eq!(controller.image().topics.size(), 0);
-        let ControllerReply::CreateTopics(created) = reply else { panic!("expected a CreateTopics reply") };
-        created[0].result.clone().expect_err("topic creation must fail on a failing disk").error
+fn a_failed_write_stops_the_member_and_publishes_nothing() {
+    let mut node = Node::new(1);
+    node.start();
+    node.world.set_faults(Faults { write_error: 1.0, ..Faults::none() });
+    let _reply = node.member.request(&node.world.io(node.id, 0), create("t", 1));
+    assert!(node.world.run_until(Duration::from_secs(1), || node.failure.borrow().is_some()));
+    assert_eq!(node.member.image().topics.size(), 0);
+}
+
+#[test]
+fn a_full_disk_rejects_changes_at_once_and_for_good() {
+    let mut node = Node::new(1);
+    node.start();
+    node.request(create("old", 1));
+    node.world.fill_disk(node.id, 0);
+    let allocate = || node.request(ControllerRequest::AllocateProducerIds { count: 1 });
+    let accepted = (0..1000).take_while(|_| matches!(allocate(), ControllerReply::AllocateProducerIds(Ok(_)))).count();
+    assert!((200..1000).contains(&accepted), "the preallocated space held {accepted} changes");
+    let replies = node.request_all(vec![create("old", 1), create("new", 1), create("new", 1)]);
+    let expected = [ErrorCode::TopicAlreadyExists, ErrorCode::KafkaStorageError, ErrorCode::KafkaStorageError];
+    assert_eq!(Vec::from_iter(replies.iter().map(error_of)), expected);
+    let error = node.open(&[]).expect_err("the start must fail instead of waiting for space");
+    assert!(error.contains("cannot extend the metadata log"), "{error}");
+    node.world.set_disk_capacity(node.id, 1 << 40);
+    node.start();
+    assert_eq!(error_of(&node.request(create("new", 1))), ErrorCode::None);
+}
+
+#[test]
+fn a_hung_disk_or_a_pause_neither_fences_the_broker_nor_fails_a_request() {
+    let mut node = Node::new(1);
+    node.start();
+    let long = Duration::from_mins(2);
+    node.world.hang_disks(node.id, long);
+    assert_eq!(error_of(&node.request(create("hung", 1))), ErrorCode::None);
+    let reply = node.member.request(&node.world.io(node.id, 0), create("paused", 1));
+    node.world.pause(node.id, long);
+    let reply = node.world.block_on(node.id, |_| reply).expect("every request must get a reply");
+    assert_eq!(error_of(&reply), ErrorCode::None);
+    let before = node.member.image();
+    node.world.run_for(long);
+    assert!(!before.is_fenced(1) && node.member.image() == before);
+}
+
+#[test]
+fn inspection_sees_the_last_change() {
+    let mut node = Node::new(1);
+    node.start();
+    node.request(create("last", 1));
+    node.crash(CrashKind::Kill);
+    let inspected = node.world.block_on(node.id, async |io: Io| MetadataLog::inspect(&io, Path::new(DIRECTORY)).await);
+    let entries = committed_records(inspected.expect("the log must be readable").0).expect("the log must be valid");
+    assert_eq!(entries.last().map(|((index, _), _)| *index as i64), Some(node.member.image().offset));
+}
+
+#[test]
+fn a_single_node_becomes_a_cluster_only_by_itself_and_never_returns() {
+    let mut node = Node::new(1);
+    node.start();
+    node.request(create("t", 1));
+    let single = node.member.image();
+    for controllers in [&[1, 2][..], &[2]] {
+        let error = node.open(controllers).expect_err("the list names another node");
+        assert!(error.contains("holds single-node data"), "{error}");
+    }
+    node.open(&[1]).expect("a single node must become a cluster");
+    let member = node.member.clone();
+    let image = node.world.block_on(node.id, async move |_| {
+        member.register(Broker { shards: 1, ..Broker::default() }, Default::default(), false).await;
+        member.mark_ready().await;
+        member.image()
     });
-    assert_eq!(failed, ErrorCode::KafkaStorageError);
+    assert_eq!((&image.cluster_id, Vec::from_iter(image.voters.keys())), (&single.cluster_id, vec![&1]));
+    assert_eq!(image.topic("t").map(|topic| topic.partitions[0].leader), Some(1), "the disk must count as intact");
+    let error = node.open(&[]).expect_err("a cluster's node must not run alone");
+    assert!(error.contains("belongs to a node of a cluster"), "{error}");
+}
+
+#[test]
+fn recovery_commands_leave_a_single_node_alone() {
+    let mut node = Node::new(1);
+    node.start();
+    node.crash(CrashKind::Kill);
+    let before = node.log_file();
+    node.world.block_on(node.id, async |io: Io| {
+        let directory = Path::new(DIRECTORY);
+        assert!(unsafe_recovery::mark_restored(&io, directory).await.is_err());
+        assert!(unsafe_recovery::abort_bootstrap(&io, directory).await.is_err());
+        assert!(unsafe_recovery::Survivor::open(&io, directory).await.is_err());
+    });
+    assert!(node.log_file() == before);
+}
+
+#[test]
+fn a_log_without_raft_records_is_refused_and_kept() {
+    let mut node = Node::new(1);
+    node.world.block_on(node.id, async |io: Io| {
+        let (mut log, _) = MetadataLog::open(&io, Path::new(DIRECTORY)).await.expect("a new log must open");
+        let mut payload = BytesMut::new();
+        MetadataRecord::Cluster { id: "old".to_owned() }.encode(&mut payload);
+        log.append(0, 1, payload.freeze()).await.expect("no faults are injected");
+    });
+    let before = node.log_file();
+    for controllers in [&[][..], &[1]] {
+        let error = node.open(controllers).expect_err("the log must not count as empty");
+        assert!(error.contains("single-node format of an earlier build"), "{error}");
+    }
+    assert!(node.log_file() == before);
 }
 
 #[test]

@@ -181,12 +181,11 @@ fn take_voter_image(log: &mut RaftLog, identity: &Identity) -> io::Result<Option
     Ok(log.take_last_image()?.filter(has_vote).or(log.take_saved_image()?))
 }
 
+/// Opens the log of a cluster's node. A single node is refused: its log is the only copy of the metadata, and its broker
+/// would never recover from being fenced.
 async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {
-    let (log, _) = RaftLog::open(io, directory).await?;
-    let identity = log
-        .persistent()
-        .identity
-        .clone()
-        .ok_or(io::Error::other("this data directory does not belong to a node of a cluster"))?;
+    let log = RaftLog::open(io, directory).await?;
+    let identity = log.persistent().identity.clone().filter(|identity| !identity.is_single_node());
+    let identity = identity.ok_or(io::Error::other("this data directory does not belong to a node of a cluster"))?;
     Ok((log, identity))
 }

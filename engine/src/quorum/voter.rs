@@ -23,7 +23,6 @@ use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
 use super::active::QuorumController;
-use super::bootstrap::BootstrapRecord;
 use super::storage::raft_log::{RaftLog, RaftLogRecord, raft_id};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io};
@@ -147,17 +146,18 @@ struct PauseDetector {
 }
 
 impl PauseDetector {
-    fn spawn(io: &Io) -> Rc<PauseDetector> {
-        let ticked = Notify::default();
-        let pause_detector =
-            Rc::new(PauseDetector { last: Cell::new(io.now()), was_paused: Cell::new(false), ticked: ticked.clone() });
-        let (task_io, weak) = (io.clone(), Rc::downgrade(&pause_detector));
+    fn new(io: &Io) -> Rc<PauseDetector> {
+        Rc::new(PauseDetector { last: Cell::new(io.now()), was_paused: Cell::new(false), ticked: Notify::default() })
+    }
+
+    fn spawn_timer(self: &Rc<PauseDetector>, io: &Io) {
+        let ticked = self.ticked.clone();
+        let (task_io, weak) = (io.clone(), Rc::downgrade(self));
         io.spawn(Class::Foreground, async move {
             while weak.upgrade().inspect(|it| it.observe(task_io.now())).is_some() {
                 or(ticked.notified_since(ticked.generation()), task_io.sleep(TICK * HEARTBEAT_TICKS as u32)).await;
             }
         });
-        pause_detector
     }
 
     fn observe(&self, now: Instant) {
@@ -196,6 +196,10 @@ impl Voter {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let peer_progress = log.persistent().peer_progress.clone();
+        let pause_detector = PauseDetector::new(io);
+        if !log.persistent().is_single_node() {
+            pause_detector.spawn_timer(io);
+        }
         let node = RawNode::new(&config, log, &logger).expect("the Raft config must be valid");
         Voter {
             io: io.clone(),
@@ -207,20 +211,20 @@ impl Voter {
             peer_progress_due: io.now(),
             restoring: None,
             next_tick: io.now() + TICK,
-            pause_detector: PauseDetector::spawn(io),
+            pause_detector,
             election_ticks: ELECTION_TICKS,
             campaigns: Vec::new(),
         }
     }
 
-    /// Sets Raft's voters to those in the metadata `image`. If the image has none yet, as in a new cluster, uses the
-    /// initial voters from `bootstrap`.
-    pub(super) fn sync_voters(&mut self, image: &MetadataImage, bootstrap: &BootstrapRecord) {
-        let from_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
-        let from_bootstrap =
-            bootstrap.voters.iter().filter(|_| image.voters.is_empty()).map(|(node, directory)| (*node, *directory));
+    /// Sets Raft's voters to those in the metadata `image`. If the image has none yet, as in a new cluster, Raft
+    /// keeps the initial voters of the bootstrap record.
+    pub(super) fn sync_voters(&mut self, image: &MetadataImage) {
+        if image.voters.is_empty() {
+            return;
+        }
         let desired: BTreeMap<u64, i32> =
-            from_image.chain(from_bootstrap).map(|(node, directory)| (raft_id(directory), node)).collect();
+            image.voters.iter().map(|(node, voter)| (raft_id(voter.directory_id), *node)).collect();
         let added = desired.keys().filter(|id| !self.voters.contains(id)).map(|id| (ConfChangeType::AddNode, *id));
         let removed =
             self.voters.iter().filter(|id| !desired.contains_key(id)).map(|id| (ConfChangeType::RemoveNode, *id));
@@ -417,10 +421,17 @@ impl Voter {
 
     /// Proposes a Raft entry and returns its log index. The proposal has succeeded if that index is applied while this
     /// node still leads in the same term.
-    pub(super) fn propose(&mut self, data: Vec<u8>) -> u64 {
+    ///
+    /// # Errors
+    /// If a single node has no disk space for the entry, which is then not proposed. The leader of a cluster waits for
+    /// space instead, so that another voter takes over.
+    pub(super) async fn propose(&mut self, data: Vec<u8>) -> io::Result<u64> {
         assert!(self.active_term().is_some(), "only the active controller may propose entries");
+        if self.log().persistent().is_single_node() {
+            self.log().reserve_entry(data.len()).await?;
+        }
         self.node.propose(Vec::new(), data).expect("a Raft leader must accept proposals");
-        self.node.raft.raft_log.last_index()
+        Ok(self.node.raft.raft_log.last_index())
     }
 
     /// Does Raft's pending work: persists new entries and sends outgoing messages. Returns the newly committed entries,

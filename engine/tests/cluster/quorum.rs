@@ -94,7 +94,7 @@ impl Cluster {
             directory: self.nodes[id].directory.clone().into(),
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
             cluster_id: None,
-            listen: own,
+            listen: Some(own),
             trust: Default::default(),
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the default settings are valid"),
             timing: SessionTiming::default(),

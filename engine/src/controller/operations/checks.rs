@@ -19,7 +19,7 @@ pub(super) fn conflict(running: &Operation) -> ApiError {
     ApiError::new(ErrorCode::ReassignmentInProgress, reason)
 }
 
-pub(crate) fn unknown_node(image: &MetadataImage, node: i32) -> ApiError {
+pub(super) fn unknown_node(image: &MetadataImage, node: i32) -> ApiError {
     let reason = match image.voters.contains_key(&node) {
         true => format!("Node {node} is a controller without a broker. See `corelog cluster remove-controller`."),
         false => format!("There is no node {node}. The brokers are {:?}.", image.brokers.keys()),

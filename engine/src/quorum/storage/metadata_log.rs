@@ -115,8 +115,6 @@ pub(crate) struct Recovered {
     /// The batches read from the metadata log: first those of its snapshot, then those appended after the snapshot.
     /// Only the appended batches carry meaningful log indexes.
     pub batches: Vec<Batch>,
-    /// The index of the last record; -1 if the log is empty.
-    pub last_index: i64,
     /// One human-readable message for each repair made.
     pub repairs: Vec<String>,
     /// True if one of the log's two copies was corrupt, outdated or missing. Discarding an append that a crash
@@ -217,7 +215,7 @@ impl MetadataLog {
         let content = header.encode().to_vec();
         let files = install(io, directory, &content).await?;
         let log = MetadataLog::at_end(io, directory, files, header, header.first_frame(), content.len(), 0);
-        Ok((log, Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_repaired: false }))
+        Ok((log, Recovered { batches: Vec::new(), repairs: Vec::new(), was_repaired: false }))
     }
 
     async fn recover(
@@ -228,7 +226,7 @@ impl MetadataLog {
         let pending = [read(io, directory, NEW_NAMES[0]).await?, read(io, directory, NEW_NAMES[1]).await?];
         let (header, merged) = merge_mirrors(directory, &finals, &pending)?;
         drop(pending);
-        let mut recovered = Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_repaired: false };
+        let mut recovered = Recovered { batches: Vec::new(), repairs: Vec::new(), was_repaired: false };
         // A rewritten mirror keeps its preallocated size, because a full disk could not provide it later.
         let capacity = finals.iter().flatten().map(|(_, copy)| copy.bytes.len() as u64).max().unwrap_or(0);
         let [a, b] = finals;
@@ -240,7 +238,7 @@ impl MetadataLog {
         let mut log = MetadataLog::at_end(io, directory, files, header, next, content.len(), next_index);
         let [a, b] = &log.files;
         log.allocated = log.position.max(a.len().await.with_path(directory)?.min(b.len().await.with_path(directory)?));
-        Ok((log, Recovered { batches, last_index: next_index - 1, ..recovered }))
+        Ok((log, Recovered { batches, ..recovered }))
     }
 
     fn at_end(
@@ -287,16 +285,19 @@ impl MetadataLog {
     /// # Panics
     /// If the batch is empty or its payload exceeds [`MAX_BATCH_BYTES`].
     pub(crate) async fn append(&mut self, term: i32, count: u32, payload: Bytes) -> io::Result<i64> {
+        self.check_writable()?;
+        self.reserve(payload.len()).await?;
+        self.append_reserved(term, count, payload).await
+    }
+
+    /// Like [`MetadataLog::append`], but takes no more disk space than the batch needs.
+    pub(crate) async fn append_reserved(&mut self, term: i32, count: u32, payload: Bytes) -> io::Result<i64> {
         assert!(count > 0 && !payload.is_empty(), "a metadata batch must not be empty");
-        self.check_not_failed()?;
-        if !self.files_exist() {
-            self.failed = true;
-            return Err(io::Error::other("the metadata log's files were deleted while the broker was running"));
-        }
+        self.check_writable()?;
         let batch = Batch { term, index: self.next_index, count, payload };
         let (buffer, crc) = frame::encode(&self.next, &batch);
         let size = buffer.len() as u64;
-        self.grow(self.position + size).await?;
+        self.allocate(self.position + size).await?;
         let bytes = buffer.freeze();
         // Set in advance, so that the log also counts as failed if this future is dropped mid-write.
         self.failed = true;
@@ -317,10 +318,15 @@ impl MetadataLog {
         mirror.write_durable_retrying(&self.io, self.position, bytes).await
     }
 
-    /// Returns false if either of the log's two files has been unlinked. Data written to such a file is lost when the
-    /// process exits.
-    pub(crate) fn files_exist(&self) -> bool {
-        self.files.iter().all(File::is_linked)
+    /// Fails if a write has failed, or if either of the log's two files has been unlinked. Data written to such a file
+    /// is lost when the process exits.
+    pub(crate) fn check_writable(&mut self) -> io::Result<()> {
+        self.check_not_failed()?;
+        if !self.files.iter().all(File::is_linked) {
+            self.failed = true;
+            return Err(io::Error::other("the metadata log's files were deleted while the broker was running"));
+        }
+        Ok(())
     }
 
     fn check_not_failed(&self) -> io::Result<()> {
@@ -330,16 +336,22 @@ impl MetadataLog {
         }
     }
 
-    /// Preallocates the metadata log's two mirrored files to at least `end + GROWTH_BYTES` bytes, or to just `end` if
-    /// disk space is short.
+    /// Preallocates the space for a batch of `payload_bytes` in both files, and `GROWTH_BYTES` more unless disk space
+    /// is short.
     ///
     /// The spare space keeps the log writable when the disk fills up, so that a topic can still be deleted to free
     /// space.
-    async fn grow(&mut self, end: u64) -> io::Result<()> {
+    pub(crate) async fn reserve(&mut self, payload_bytes: usize) -> io::Result<()> {
+        let end = self.position + frame::size(payload_bytes) as u64;
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
             Err(error) if DiskFault::exhausted(&error).is_some() => self.allocate(end).await,
             result => result,
         }
+    }
+
+    /// Preallocates the space for `count` batches of one block each, and no more.
+    pub(crate) async fn reserve_blocks(&mut self, count: usize) -> io::Result<()> {
+        self.allocate(self.position + (count * BLOCK) as u64).await
     }
 
     async fn allocate(&mut self, end: u64) -> io::Result<()> {

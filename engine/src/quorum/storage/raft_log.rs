@@ -31,14 +31,17 @@ use crate::quorum::message::SnapshotPart;
 use crate::quorum::snapshot_batches;
 use crate::version::Version;
 
+/// An upper bound on the bytes that the batch of one Raft entry holds besides the entry's data.
+const ENTRY_OVERHEAD_BYTES: usize = 1024;
 /// Maximum data size of one Raft entry, in bytes.
-pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
+pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - ENTRY_OVERHEAD_BYTES;
+/// The appends with which a single node starts: its identity, its election and the first records of its cluster.
+const STARTUP_APPENDS: usize = 3;
 
 /// The version in which `RaftLogRecord`s are encoded.
 const RECORD_VERSION: Version = Version::V1;
-/// Marks a metadata log batch as written in cluster mode, so that it holds `RaftLogRecord`s. It is stored in the
-/// batch's term field, but is not a real Raft term. Batches written in single-node mode have 0 there and hold metadata
-/// records directly.
+/// Marks a metadata log batch as holding `RaftLogRecord`s. It is stored in the batch's term field, but is not a real
+/// Raft term.
 const RAFT_BATCH_TERM: i32 = 1;
 /// Limits the old Raft entries that stay in memory after a snapshot. If snapshots are configured for every N bytes of
 /// log, up to `N / RETAINED_ENTRIES_DIVISOR` bytes are retained. They let a slightly lagging node catch up without
@@ -48,23 +51,17 @@ const RETAINED_ENTRIES_DIVISOR: u64 = 4;
 /// succeeds.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns true if `batches`, read from the metadata log, are in the Raft format that cluster nodes use. A broker in
-/// single-node mode writes its metadata log without Raft.
-pub(in crate::quorum) fn is_raft_log(batches: &[Batch]) -> bool {
-    batches.first().is_some_and(|first| first.term == RAFT_BATCH_TERM)
-}
-
 /// Extracts the encoded metadata records that are known to be committed from the batches of a metadata log. Returns
-/// them in chunks, as `((index, term), records)`. Accepts logs from both single-node and cluster mode.
+/// them in chunks, as `((index, term), records)`.
 ///
 /// # Errors
 /// If the log cannot be decoded, as when a newer version wrote it.
 pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u64), Bytes)>> {
-    if !is_raft_log(&batches) {
-        return Ok(batches.into_iter().map(|batch| ((batch.index as u64, 0), batch.payload)).collect());
-    }
-    let PersistentState { base, snapshot, entries, hard_state, .. } = PersistentState::replay(batches)?;
-    let entries = entries.into_iter().take_while(|entry| entry.index <= hard_state.commit);
+    let persistent = PersistentState::replay(batches)?;
+    // The stored commit index lags by one entry, but a single node has committed every entry that it has stored.
+    let committed = if persistent.is_single_node() { persistent.last_index() } else { persistent.hard_state.commit };
+    let PersistentState { base, snapshot, entries, .. } = persistent;
+    let entries = entries.into_iter().take_while(|entry| entry.index <= committed);
     let entries = entries.map(|entry| ((entry.index, entry.term), entry.data));
     Ok(snapshot.into_iter().map(|records| (base, records)).chain(entries).collect())
 }
@@ -73,7 +70,8 @@ pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u6
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::quorum) enum RaftLogRecord {
     /// The node id, directory id and initial controller list. This is always the log's first record. It must be durable
-    /// before the node sends any message (rule F0 in `engine/docs/replication.md`).
+    /// before the node sends any message (rule F0 in `engine/docs/replication.md`). Only a single node repeats it, when
+    /// it gets a controller list.
     Identity(Identity),
     Bootstrap(BootstrapRecord),
     /// A broker process with this incarnation id has started on the data directory.
@@ -175,6 +173,11 @@ impl PersistentState {
     fn replay(batches: Vec<Batch>) -> io::Result<PersistentState> {
         let mut persistent = PersistentState::default();
         for batch in batches {
+            if batch.term != RAFT_BATCH_TERM {
+                let reason = "the metadata log has the single-node format of an earlier build, which this version of \
+                              Corelog cannot read; run the build that wrote it, or use another --data-dir";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            }
             let mut input = Decoder::new(batch.payload, RECORD_VERSION);
             let read = (0..batch.count).try_for_each(|_| persistent.add(RaftLogRecord::get(&mut input)?));
             if read.is_none() || !input.is_empty() {
@@ -183,6 +186,11 @@ impl PersistentState {
             }
         }
         Ok(persistent)
+    }
+
+    /// Returns true if this is the log of a single node.
+    pub(in crate::quorum) fn is_single_node(&self) -> bool {
+        self.identity.as_ref().is_some_and(Identity::is_single_node)
     }
 
     pub(in crate::quorum) fn cluster_epoch(&self) -> u32 {
@@ -211,7 +219,9 @@ impl PersistentState {
     /// such as a vote with a lower term.
     fn add(&mut self, log_record: RaftLogRecord) -> Option<()> {
         match log_record {
-            RaftLogRecord::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
+            RaftLogRecord::Identity(identity) => {
+                self.identity.replace(identity).is_none_or(|before| before.is_single_node()).then_some(())?
+            }
             RaftLogRecord::Bootstrap(bootstrap) => self.bootstrap.replace(bootstrap).is_none().then_some(())?,
             RaftLogRecord::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
             RaftLogRecord::BootstrapFailed => self.bootstrap_failed = true,
@@ -296,38 +306,28 @@ pub(in crate::quorum) struct RaftLog {
 impl RaftLog {
     /// Opens or creates the Raft log in `directory`.
     ///
-    /// If the directory holds a log from single-node mode, returns an empty Raft log and the old log's metadata image.
-    /// Pass that image to [`RaftLog::init_from_image`] to convert the log. Otherwise the image is `None`.
-    ///
     /// # Errors
     /// If the log cannot be opened or decoded. The message is meant for the operator.
-    pub(in crate::quorum) async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Option<MetadataImage>)> {
+    pub(in crate::quorum) async fn open(io: &Io, directory: &Path) -> io::Result<RaftLog> {
         let (files, recovered) = MetadataLog::open(io, directory).await.map_err(io::Error::other)?;
         recovered.repairs.iter().for_each(|repair| tracing::warn!("{repair}"));
-        if is_raft_log(&recovered.batches) || recovered.batches.is_empty() {
-            return Ok((
-                RaftLog { io: io.clone(), files, persistent: PersistentState::replay(recovered.batches)? },
-                None,
-            ));
-        }
-        let mut image = MetadataImage::default();
-        image.offset = recovered.last_index.max(1);
-        recovered.batches.into_iter().try_for_each(|batch| apply(&mut image, batch.payload))?;
-        Ok((RaftLog { io: io.clone(), files, persistent: PersistentState::default() }, Some(image)))
+        Ok(RaftLog { io: io.clone(), files, persistent: PersistentState::replay(recovered.batches)? })
     }
 
-    /// Replaces a single-node log with a Raft log that starts from a snapshot of `image`.
-    pub(in crate::quorum) async fn init_from_image(
-        &mut self,
-        identity: Identity,
-        bootstrap: BootstrapRecord,
-        image: &MetadataImage,
-    ) -> io::Result<()> {
-        assert!(self.persistent.identity.is_none(), "converting single-node metadata must not overwrite a Raft log");
-        self.persistent.incarnations = image.incarnation(identity.node_id).into_iter().collect();
-        (self.persistent.identity, self.persistent.bootstrap) = (Some(identity), Some(bootstrap));
-        self.persistent = self.rewrite(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
-        Ok(())
+    /// Preallocates the disk space for an entry of `data_bytes`, so that its append does not wait for free space.
+    pub(in crate::quorum) async fn reserve_entry(&mut self, data_bytes: usize) -> io::Result<()> {
+        self.files.reserve(data_bytes + ENTRY_OVERHEAD_BYTES).await
+    }
+
+    /// Preallocates the disk space that a single node needs in order to become the active controller. It takes no
+    /// spare space, because the journals may need the rest of a full disk for their recovery.
+    pub(in crate::quorum) async fn reserve_startup(&mut self) -> io::Result<()> {
+        self.files.reserve_blocks(STARTUP_APPENDS).await
+    }
+
+    /// Fails if the log's files were deleted, or a write has failed.
+    pub(in crate::quorum) fn check_writable(&mut self) -> io::Result<()> {
+        self.files.check_writable()
     }
 
     /// Atomically replaces the whole log with the given records.
@@ -362,7 +362,7 @@ impl RaftLog {
             directory_id;
         let mut log_records = self.persistent.header_records();
         if let Some(image) = image {
-            let saved_image = |(_, records)| RaftLogRecord::SavedImage(image.offset as u64, records);
+            let saved_image = |records| RaftLogRecord::SavedImage(image.offset as u64, records);
             log_records.extend(snapshot_batches(image).into_iter().map(saved_image));
         }
         self.reset(log_records).await
@@ -437,8 +437,10 @@ impl RaftLog {
 
     /// Returns true if the log has grown enough to justify a new snapshot. Its growth since the last snapshot must
     /// exceed `bytes` plus twice that snapshot's size, so that larger snapshots are written less often.
+    ///
+    /// The growth of the files counts too, because each small entry takes a whole block there.
     pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
-        self.persistent.grown_bytes > bytes + 2 * self.persistent.snapshot_bytes
+        self.persistent.grown_bytes > bytes + 2 * self.persistent.snapshot_bytes || self.files.needs_compaction()
     }
 
     /// Compacts the Raft log: replaces the entries up to index `image.offset` with a snapshot of `image`. The entry at
@@ -466,15 +468,17 @@ impl RaftLog {
             sum > bytes / RETAINED_ENTRIES_DIVISOR
         };
         if let Some(last_dropped) = self.persistent.entries[..covered].iter().rposition(is_too_much) {
-            let last = self
-                .persistent
-                .entries
-                .drain(..=last_dropped)
-                .next_back()
-                .expect("trimming the in-memory Raft log must remove at least one entry");
-            self.persistent.base = (last.index, last.term);
+            self.forget_entries(self.persistent.entries[last_dropped].index);
         }
         Ok(())
+    }
+
+    /// Frees the memory of the entries up to `index`, which must have been applied. They stay on disk.
+    pub(in crate::quorum) fn forget_entries(&mut self, index: u64) {
+        let count = (index - self.base_index()) as usize;
+        if let Some(last) = self.persistent.entries.drain(..count).next_back() {
+            self.persistent.base = (last.index, last.term);
+        }
     }
 
     /// Replaces all entries with a snapshot of `image`, whose last entry has `term`. Retries until it succeeds or the
@@ -511,7 +515,7 @@ impl RaftLog {
         let (mut log_records, index) = (self.persistent.header_records(), image.offset as u64);
         log_records.push(RaftLogRecord::PeerProgress(self.persistent.peer_progress.clone()));
         log_records.push(RaftLogRecord::Snapshot(index, term));
-        log_records.extend(snapshot_batches(image).into_iter().map(|(_, records)| RaftLogRecord::Records(records)));
+        log_records.extend(snapshot_batches(image).into_iter().map(RaftLogRecord::Records));
         log_records.push(RaftLogRecord::Vote(state.term, state.vote, index));
         log_records.extend(later.iter().cloned().map(RaftLogRecord::Entry));
         self.replace_files(log_records).await
@@ -531,13 +535,17 @@ impl RaftLog {
         &self.persistent
     }
 
-    /// Appends records durably and in order, retrying on resource exhaustion.
+    /// Appends records durably and in order, retrying on resource exhaustion. A single node has reserved their space.
     ///
     /// # Errors
     /// If the disk has failed. Only a restart can then determine what was written.
     pub(in crate::quorum) async fn append(&mut self, log_records: Vec<RaftLogRecord>) -> io::Result<()> {
+        let is_reserved = self.persistent.is_single_node();
         for (count, payload) in batches_of(&log_records) {
-            let append = async || self.files.append(RAFT_BATCH_TERM, count, payload.clone()).await;
+            let append = async || match is_reserved {
+                true => self.files.append_reserved(RAFT_BATCH_TERM, count, payload.clone()).await,
+                false => self.files.append(RAFT_BATCH_TERM, count, payload.clone()).await,
+            };
             retry_on_exhaustion(&self.io, "writing to the metadata log", append).await?;
         }
         log_records.into_iter().for_each(|log_record| {

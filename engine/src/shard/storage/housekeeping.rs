@@ -22,8 +22,8 @@ use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, TIME_SLICE, YieldBudget};
 use crate::limits::{
-    DRAIN_BYTES, JOURNAL_FILES, MAX_FORWARD_COPIES, MAX_IDLE_DRAINS_PER_CHECKPOINT, POOL_TRIM_INTERVAL,
-    PRODUCER_EXPIRY_BATCH, TAIL_EVICTION_BATCH,
+    DRAIN_BYTES, FILE_CHECK_INTERVAL, JOURNAL_FILES, MAX_FORWARD_COPIES, MAX_IDLE_DRAINS_PER_CHECKPOINT,
+    POOL_TRIM_INTERVAL, PRODUCER_EXPIRY_BATCH, TAIL_EVICTION_BATCH,
 };
 use crate::log::PartitionId;
 use crate::log::maintenance::prune;
@@ -33,8 +33,6 @@ use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::shard::context::{ShardContext, logs};
 
-/// Interval between checks that the journal and metadata log files have not been deleted externally.
-pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A log with fewer than this many bytes waiting to be written to segments has them copied forward to the current
 /// journal file instead.
 ///

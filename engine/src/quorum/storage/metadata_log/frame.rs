@@ -108,7 +108,7 @@ impl ChainLink {
 /// A batch of encoded metadata records, opaque to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
-    /// The Raft term of the leader that wrote the batch.
+    /// Identifies the encoding of the payload. It is not a Raft term.
     pub term: i32,
     /// The log index of the batch's first record.
     pub index: i64,
@@ -126,6 +126,11 @@ pub(super) struct Frame {
     /// The frame's size in the file, including padding.
     pub(super) size: usize,
     pub(super) batch: Batch,
+}
+
+/// Returns the size in the file of a frame with `payload_bytes`, including padding.
+pub(super) fn size(payload_bytes: usize) -> usize {
+    round_up(FRAME_HEAD_BYTES + payload_bytes)
 }
 
 /// Encodes `batch` as a frame padded to the block size. Returns the frame and its CRC.
@@ -146,7 +151,7 @@ pub(super) fn encode(link: &ChainLink, batch: &Batch) -> (Buffer, u32) {
     assert_eq!(head.len(), FRAME_HEAD_BYTES, "the encoded frame head must be FRAME_HEAD_BYTES long");
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head[CRC_FROM..]), &batch.payload);
     head[4..CRC_FROM].copy_from_slice(&crc.to_le_bytes());
-    let mut buffer = Buffer::with_capacity(round_up(FRAME_HEAD_BYTES + batch.payload.len()));
+    let mut buffer = Buffer::with_capacity(size(batch.payload.len()));
     buffer.extend_from_slice(&head);
     buffer.extend_from_slice(&batch.payload);
     buffer.pad_to_block();
@@ -176,5 +181,5 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
         count: head.get_u32_le(),
         payload: Bytes::copy_from_slice(&bytes[FRAME_HEAD_BYTES..FRAME_HEAD_BYTES + length]),
     };
-    Some(Frame { link, crc, size: round_up(FRAME_HEAD_BYTES + length), batch })
+    Some(Frame { link, crc, size: size(length), batch })
 }

@@ -257,7 +257,6 @@ fn torn_append_is_discarded() {
     corrupt_byte(&world, node, file(1), end);
     let recovered = reopen(&world, node).expect("the log opens without its last frame");
     assert_eq!(numbers(&recovered), (0..11).collect::<Vec<_>>());
-    assert_eq!(recovered.last_index, 10);
     assert_eq!(recovered.repairs.len(), 2);
 }
 
@@ -319,7 +318,7 @@ fn corrupt_snapshot_is_not_mistaken_for_torn_append() {
     });
     world.stop(node);
     let recovered = reopen(&world, node).expect("the log opens");
-    assert_eq!((numbers(&recovered), recovered.last_index), (vec![0, 1, 2, 3], 3));
+    assert_eq!(numbers(&recovered), [0, 1, 2, 3]);
     world.stop(node);
     let content = world.file_content(node, &file(0)).expect("the file exists");
     let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;

@@ -235,7 +235,11 @@ fn services_do_not_take_a_shard() {
 
 #[test]
 fn server_modules_have_no_cycles() {
-    let modules = modules("server/src");
+    ["server/src", "server/broker/src"].into_iter().for_each(assert_no_cycles);
+}
+
+fn assert_no_cycles(folder: &str) {
+    let modules = modules(folder);
     let module_of = |path: &Vec<String>| -> Option<Vec<String>> {
         (1..=path.len()).rev().map(|len| path[..len].to_vec()).find(|path| modules.contains_key(path))
     };
@@ -300,17 +304,62 @@ fn http_handlers_cannot_reach_the_state_of_the_broker() {
     assert!(wrong.is_empty(), "use the admin client instead:\n{}", wrong.join("\n"));
 }
 
+#[test]
+fn no_handler_bypasses_the_check_of_the_acls() {
+    // A block of producer ids belongs to the broker, not to a client.
+    let is_exempt = |file: &PathBuf| file.ends_with("changes.rs") || file.ends_with("producer_ids.rs");
+    for file in sources(&root().join("server/broker/src/handlers")).iter().filter(|file| !is_exempt(file)) {
+        let code = code_of(file).replace(".controller(ControllerRequest::DescribeQuorum)", "");
+        for call in [".controller(", "ensure_topic("] {
+            assert!(!code.contains(call), "{} must use handlers::changes, not {call}", file.display());
+        }
+    }
+}
+
+/// Returns true if `text` has a doc comment with a code block that rustdoc would run.
+fn has_doctest(text: &str) -> bool {
+    let comments = text.lines().map(str::trim_start).filter_map(|it| it.strip_prefix("///").or(it.strip_prefix("//!")));
+    let mut openings = comments.filter_map(|line| line.trim().strip_prefix("```")).step_by(2);
+    openings.any(|language| ["", "rust", "no_run", "should_panic", "compile_fail"].contains(&language))
+}
+
+/// A manifest saves a build with `test = false` or `doctest = false`. Cargo would then skip a new test without a word.
+#[test]
+fn no_test_is_in_a_target_that_is_not_tested() {
+    let read = |file: &Path| std::fs::read_to_string(file).expect("a text file");
+    let workspace = read(&root().join("Cargo.toml"));
+    let members = workspace.split("members = [").nth(1).and_then(|list| list.split(']').next()).expect("a list");
+    let mut checked_files = 0;
+    for package in members.split('"').skip(1).step_by(2).map(|member| root().join(member)) {
+        for section in read(&package.join("Cargo.toml")).split("\n[") {
+            let files = match section.split_once("\npath = \"").and_then(|(_, rest)| rest.split('"').next()) {
+                _ if section.starts_with("lib]") => sources(&package.join("src")),
+                Some(path) if section.starts_with("[bin]]") => vec![package.join(path)],
+                _ => continue,
+            };
+            for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "rs")) {
+                let text = read(file);
+                let is_skipped = section.contains("\ntest = false") && text.contains("#[test]")
+                    || section.contains("\ndoctest = false") && has_doctest(&text);
+                assert!(!is_skipped, "{} has a test that its Cargo.toml keeps from running", file.display());
+                checked_files += 1;
+            }
+        }
+    }
+    assert!(checked_files > 200, "the targets in the manifests were not recognized");
+}
+
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
 const MAY_BYPASS_IO: [&str; 10] = [
     "server/src/runtime.rs",
-    "server/src/stats/sampler.rs",
+    "server/broker/src/run/sampler.rs",
     "server/src/gateway/connector.rs",
     "server/src/admin/routing.rs",
     "server/src/admin/connection.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
-    "server/src/logging.rs",
+    "server/broker/src/logging.rs",
     "server/src/supervisor.rs",
     "server/src/http/server.rs",
 ];
@@ -318,7 +367,9 @@ const MAY_BYPASS_IO: [&str; 10] = [
 #[test]
 fn only_listed_modules_bypass_io() {
     let mut wrong = Vec::new();
-    for file in ["engine/src", "server/src"].into_iter().flat_map(|folder| sources(&root().join(folder))) {
+    for file in
+        ["engine/src", "server/src", "server/broker/src"].into_iter().flat_map(|folder| sources(&root().join(folder)))
+    {
         let code = code_of(&file);
         let path = file.strip_prefix(root()).expect("the file is inside the workspace");
         let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_background_thread("];

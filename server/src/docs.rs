@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
+use corelog_broker::apis::{self, Api};
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::configs::{config_docs, reference};
 
-use crate::apis::{self, Api};
 use crate::cli::Cli;
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p corelog --lib docs";
@@ -132,7 +132,7 @@ fn configuration_page() -> String {
 
 fn metrics_page() -> String {
     let mut page = METRICS_INTRO.to_owned() + &table_header(&["Name", "Type", "Labels", "Description"]);
-    for family in crate::http::metrics::example().split("# HELP ").skip(1) {
+    for family in corelog_broker::metrics::example().split("# HELP ").skip(1) {
         let lines: Vec<&str> = family.lines().collect();
         assert!(lines.len() > 2, "the example metrics output has no sample for this metric: {family}");
         let (name, help) = lines[0].split_once(' ').expect("a metric's HELP line contains its name and description");

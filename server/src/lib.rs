@@ -1,63 +1,29 @@
-//! The Corelog broker: the Kafka protocol layer between client sockets and the engine's shards.
+//! The `corelog` program around the broker: its settings, its commands, and its HTTP port.
 //!
-//! A good reading order follows a request:
-//! - [`broker`] holds the state of each core.
-//! - [`listener`] accepts connections.
-//! - [`security::authentication`] identifies the client.
-//! - [`connection`] splits the stream into requests.
-//! - [`dispatch`] selects the handler.
-//! - [`handlers`] call the shards and the controller.
+//! This crate turns flags, files and the machine's properties into a `BrokerConfig`, with which the binary starts
+//! [`corelog_broker`] on each core. It also has the operator's tools, which are ordinary Kafka clients.
 //!
-//! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
-//! [`logging`], of [`supervisor`] and of [`http`], which serves the console and the counters of [`stats`]. The operator
-//! commands in [`cli`] and the checks in [`host`] also use blocking I/O.
-
-/// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
-/// without the `planted` feature.
-#[cfg(feature = "planted")]
-macro_rules! planted {
-    ($bug:ident) => {
-        engine::planted::is(engine::planted::Bug::$bug)
-    };
-}
-#[cfg(not(feature = "planted"))]
-macro_rules! planted {
-    ($bug:ident) => {
-        false
-    };
-}
+//! No Kafka request passes through this crate, so it is compiled with little optimization. It must not know how a
+//! request is handled, and its commands and HTTP handlers must not read a broker's state except through the admin
+//! client. Its code may block, so it runs on a core only to start that core, or to pass a request to [`remote_store`].
+//!
+//! Start from these:
+//! - [`cli::Cli`] is the command line.
+//! - [`config::Settings`] is the checked configuration of a node.
+//! - `admin::AdminClient` has the logic that the commands and the API of [`http`] share.
 
 mod admin;
-pub mod allocator;
-pub mod apis;
-pub mod broker;
 pub mod cli;
-pub mod client;
 pub mod config;
-pub mod connection;
 pub mod cores;
-pub mod dispatch;
 mod gateway;
-pub mod handlers;
 pub mod host;
 pub mod http;
-pub mod http_memory;
-pub mod large_requests;
-mod limit_monitor;
-pub mod limits;
-pub mod listener;
-pub mod logging;
-pub mod quota;
+pub mod jwks_download;
 pub mod remote_store;
-pub mod request;
-pub mod response_memory;
-pub mod run;
 mod runtime;
-pub mod security;
 pub mod sizing;
-pub mod stats;
 pub mod supervisor;
-pub mod working_memory;
 
 #[cfg(test)]
 mod docs;

@@ -1,6 +1,7 @@
 //! The `corelog` binary: parses the settings, assigns the cores and runs the broker or a subcommand.
 //!
-//! This is the only place that selects the broker's production I/O backend. Everything after startup is in the library.
+//! This is the only place that selects the broker's production I/O backend. Everything after startup is in the
+//! libraries.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -10,22 +11,23 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use clap::Parser;
-use corelog::allocator::{self, Allocator};
-use corelog::broker::{BrokerConfig, SharedState};
 use corelog::cli::{self, Cli, Command, with_period};
 use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
-use corelog::host::{Host, checks, cpus, user};
-use corelog::http_memory::{HttpMemory, Measured};
-use corelog::logging::LevelControl;
+use corelog::host::{self, Host, checks, cpus};
 use corelog::remote_store::RemoteStore;
-use corelog::security::audit::{Actor, Audit};
-use corelog::security::node::Security;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
-use corelog::stats::sampler;
 use corelog::supervisor::{self, Notifier, Phase};
-use corelog::{http, logging, run};
+use corelog::{http, jwks_download};
+use corelog_broker::allocator;
+use corelog_broker::broker::{BrokerConfig, SharedState};
+use corelog_broker::http_memory::{HttpMemory, MeasuredAllocator};
+use corelog_broker::logging::LevelControl;
+use corelog_broker::run::sampler;
+use corelog_broker::security::audit::{Actor, Audit};
+use corelog_broker::security::node::Security;
+use corelog_broker::{logging, run};
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec, Hangups};
 use engine::io::{Class, Io};
@@ -35,7 +37,7 @@ use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 
 #[global_allocator]
-static ALLOCATOR: Measured<Allocator> = Measured(Allocator);
+static ALLOCATOR: MeasuredAllocator = MeasuredAllocator;
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
@@ -57,7 +59,7 @@ fn main() -> ExitCode {
 
 /// Runs the node, or only checks its configuration.
 fn serve(flags: Serve) -> Result<(), String> {
-    user::make_new_files_private();
+    host::make_new_files_private();
     let hangups = Hangups::catch();
     let file = flags.read_file();
     // An error in the file is reported further down, in the log format that the flags select.
@@ -180,6 +182,7 @@ fn broker_config(
 fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Security, String> {
     let (configs, flags) = (&broker_settings.static_configs, &settings.security);
     let mut security = Security::new(&settings.listeners, configs, flags)?;
+    security.jwks_downloader = Some(jwks_download::get);
     settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
     settings.http.iter().try_for_each(|http| security.check_http(http.address, flags))?;
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
@@ -260,7 +263,7 @@ impl Node {
                 notifier.advance(Phase::Running);
             }
         };
-        exit_process(run::run_core(io, mailbox, self.config.clone(), ready).await);
+        exit_process(run::run_core(io, mailbox, self.config.clone(), Box::new(ready)).await);
     }
 }
 

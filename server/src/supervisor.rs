@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use corelog_broker::broker::BrokerConfig;
+use corelog_broker::health;
+use corelog_broker::limits::HEARTBEAT_INTERVAL;
 use engine::io::uring::{self, Hangups};
 
-use crate::broker::BrokerConfig;
 use crate::config::Serve;
-use crate::http::monitoring;
-use crate::limits::HEARTBEAT_INTERVAL;
 
 /// Starts the thread that handles SIGHUP. It resets the log level to the value that a restart with `flags` would use, and
 /// asks core 0 to reload the certificates.
@@ -97,7 +97,7 @@ impl Notifier {
             }
             Phase::Starting => "STATUS=Recovering data",
             Phase::Running if !self.is_live() => "READY=1\nSTATUS=A core is stalled",
-            Phase::Running if !monitoring::is_ready(&self.config.shared) => "READY=1\nSTATUS=Not ready; see the log",
+            Phase::Running if !health::is_ready(&self.config.shared) => "READY=1\nSTATUS=Not ready; see the log",
             Phase::Running => "READY=1\nSTATUS=Ready",
             Phase::Stopping => "STOPPING=1\nSTATUS=Stopping",
         };
@@ -108,7 +108,7 @@ impl Notifier {
     }
 
     fn is_live(&self) -> bool {
-        monitoring::is_live(&self.config.shared, self.config.node.shards, uring::now())
+        health::is_live(&self.config.shared, self.config.node.shards, uring::now())
     }
 
     fn send(&self, message: &str) -> bool {

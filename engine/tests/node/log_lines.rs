@@ -9,9 +9,9 @@ use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::Read;
+use testkit::CapturedLog;
 
 use crate::broker::Broker;
-use crate::captured_log::CapturedLog;
 use crate::test_node::TestNode;
 
 const SHARDS: usize = 8;

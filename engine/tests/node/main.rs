@@ -4,7 +4,6 @@
 mod appends;
 mod backpressure;
 mod broker;
-mod captured_log;
 mod clock;
 mod committed;
 mod compaction;

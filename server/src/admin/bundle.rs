@@ -6,6 +6,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use corelog_broker::handlers::diagnostics::DiagnosticsRequest;
+use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 use engine::metadata::configs::broker_configs;
 use engine::protocol::ApiKey;
 use flate2::Compression;
@@ -18,8 +20,6 @@ use super::configs::{ConfigResource, ConfigSource};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::explain::command::Subject;
 use super::routing::in_parallel;
-use crate::handlers::diagnostics::DiagnosticsRequest;
-use crate::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 
 /// The directory in the archive that holds all files.
 const ROOT: &str = "corelog-bundle";

@@ -17,6 +17,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use corelog_broker::http_memory::RequestMemory;
 use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
 use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -27,7 +28,6 @@ use serde::de::DeserializeOwned;
 use super::clock::{Backoff, now};
 use super::connection::{Connection, Connector, Frame, Tool, Versions, api_versions_request, versions_in};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
-use crate::http_memory::RequestMemory;
 
 /// The time limit for connecting and logging in to a broker when the client can try another one, or do without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -7,6 +7,11 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use corelog_broker::addresses::host_and_port;
+use corelog_broker::handlers::api_versions::CORELOG_SOFTWARE_NAME;
+use corelog_broker::security::sasl::Mechanism;
+use corelog_broker::security::sasl::scram::Login;
+use corelog_broker::security::tls::describe_io_error;
 use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
@@ -20,11 +25,6 @@ use serde::Serialize;
 use super::clock::now;
 use super::credentials::{Credentials, Password};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
-use crate::config::host_and_port;
-use crate::handlers::api_versions::CORELOG_SOFTWARE_NAME;
-use crate::security::sasl::Mechanism;
-use crate::security::sasl::scram::Login;
-use crate::security::tls::describe_io_error;
 
 /// The time limit of the TCP handshake with each address of a host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use corelog_broker::security::jaas::LoginModule;
+use corelog_broker::security::listener::Protocol;
+use corelog_broker::security::sasl::Mechanism;
+use corelog_broker::security::scope::Scope;
+use corelog_broker::security::stores::{Stores, read_file};
+use corelog_broker::security::tls;
 use rustls::ClientConfig;
 
 use crate::config::properties;
-use crate::security::jaas::LoginModule;
-use crate::security::listener::Protocol;
-use crate::security::sasl::Mechanism;
-use crate::security::scope::Scope;
-use crate::security::stores::{Stores, read_file};
-use crate::security::tls;
 
 /// The TLS and SASL settings of the admin client. The default is plaintext without authentication.
 #[derive(Default)]

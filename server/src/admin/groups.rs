@@ -14,6 +14,7 @@ pub(crate) mod seek;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use corelog_broker::http_memory::RequestMemory;
 use engine::protocol::messages::list_groups::ListGroupsRequest;
 use serde::{Serialize, Serializer};
 
@@ -25,7 +26,6 @@ use super::{
     AdminClient, AdminError, AdminResult, CoordinatorType, ErrorKind, Results, Target, TopicPartition, check_error,
     did_you_mean, in_parallel,
 };
-use crate::http_memory::RequestMemory;
 
 /// The most groups in one request. It limits the size of a response.
 const MAX_GROUPS: usize = 500;

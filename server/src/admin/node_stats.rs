@@ -3,15 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use corelog_broker::stats::report::{
+    ClientReport, CoreReport, DirReport, Latencies, MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, Traffic,
+};
 use engine::protocol::ApiKey;
 use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::routing::in_parallel;
-use crate::stats::report::{
-    ClientReport, CoreReport, DirReport, Latencies, MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, Traffic,
-};
 
 /// One reading of all unfenced brokers.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -280,8 +280,9 @@ fn client_activities(before: &NodeStats, now: &NodeStats, interval: Interval) ->
 
 #[cfg(test)]
 mod tests {
+    use corelog_broker::stats::report::TopicReport;
+
     use super::*;
-    use crate::stats::report::TopicReport;
 
     fn node(node_id: i32, clock_ms: u64, topics: &[(&str, u64)]) -> NodeStats {
         let topic = |(name, bytes_in): &(&str, u64)| TopicReport {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corelog_broker::stats::summary::{NodeUsage, PartitionCounts};
 use serde::Serialize;
 
 use super::client::AdminClient;
@@ -9,7 +10,6 @@ use super::error::{AdminResult, ErrorKind};
 use super::routing::in_parallel;
 use super::status::{ClusterStatus, Nodes, brokers_of};
 use super::units::count;
-use crate::stats::summary::{NodeUsage, PartitionCounts};
 
 /// The time for which the overview waits for the controller and for each broker. It matters most when they are down.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);

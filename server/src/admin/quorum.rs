@@ -1,5 +1,7 @@
 //! The metadata quorum and the feature level `corelog.version`.
 
+use corelog_broker::addresses::host_and_port;
+use corelog_broker::handlers::quorum::METADATA_TOPIC;
 use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::Uuid;
@@ -15,8 +17,6 @@ use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, check_error};
 use super::metadata::as_text;
 use super::routing::omitted;
-use crate::config::host_and_port;
-use crate::handlers::quorum::METADATA_TOPIC;
 
 /// A node is reported as down if the active controller has not heard from it for this many milliseconds, according to
 /// the timestamps in the DescribeQuorum response.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use corelog_broker::http_memory::RequestMemory;
 use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use engine::protocol::{ApiKey, ErrorCode};
 
@@ -11,7 +12,6 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::Backoff;
 use super::error::{AdminError, AdminResult, ErrorKind, check_resource};
 use super::metadata::TopicPartition;
-use crate::http_memory::RequestMemory;
 
 /// The outcome for each partition, group or broker of a batched operation.
 pub(crate) type Results<K, T> = BTreeMap<K, AdminResult<T>>;

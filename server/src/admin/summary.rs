@@ -3,6 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use corelog_broker::stats::summary::{
+    Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage,
+    Totals, TrafficPoint,
+};
 use engine::protocol::ApiKey;
 use serde::de::DeserializeOwned;
 
@@ -10,10 +14,6 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::metadata::TopicInfo;
 use super::routing::in_parallel;
-use crate::stats::summary::{
-    Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage,
-    Totals, TrafficPoint,
-};
 
 /// The responses of the brokers that have responded, and one sentence for each of the others.
 pub(crate) struct Gathered<T> {

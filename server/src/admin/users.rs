@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use corelog_broker::security::sasl::{Mechanism, scram};
 use engine::metadata::scram::ScramMechanism;
 use engine::protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, ScramCredentialDeletion,
@@ -14,7 +15,6 @@ use super::client::{AdminClient, Target};
 use super::connection::random_bytes;
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, did_you_mean};
 use super::routing::omitted;
-use crate::security::sasl::{Mechanism, scram};
 
 pub(crate) const MECHANISMS: [ScramMechanism; 2] = [ScramMechanism::Sha256, ScramMechanism::Sha512];
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use corelog_broker::addresses::host_and_port;
 
 use super::contexts::{Context, Contexts};
 use super::outcome::Failure;
@@ -12,7 +13,6 @@ use super::output;
 use crate::admin::AdminClient;
 use crate::admin::credentials::Credentials;
 use crate::admin::{ConnectionPool, values};
-use crate::config::host_and_port;
 
 const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:9092";
 

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use corelog_broker::security::certificates::failed;
+use corelog_broker::security::stores::read_text;
 use engine::link::trust::NODE_NAME;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-
-use crate::security::certificates::failed;
-use crate::security::stores::read_text;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Validity of a generated CA certificate, in days.

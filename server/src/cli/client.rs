@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use corelog_broker::stats::report::ClientReport;
 
 use super::args::Family;
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
 use crate::admin::node_stats::{ClientList, NodeClient};
-use crate::stats::report::ClientReport;
 
 /// The subcommands of `corelog client`.
 #[derive(Debug, Subcommand)]

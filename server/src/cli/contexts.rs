@@ -6,10 +6,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 
+use corelog_broker::security::stores::read_file;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::did_you_mean;
-use crate::security::stores::read_file;
 
 /// The address and credentials of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]

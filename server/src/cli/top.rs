@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use console::Term;
+use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 
 use super::args::ClientArgs;
 use super::client::{library, text_or_dash, user};
@@ -16,7 +17,6 @@ use super::output;
 use crate::admin::clock::sleep;
 use crate::admin::node_stats::{Activity, ClientActivity, CoreActivity, NodeActivity, TopicActivity};
 use crate::admin::values;
-use crate::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 
 /// The least number of topics and of connections that are requested from each broker. A broker selects them by its own
 /// traffic, so the view needs more of them than it shows.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use corelog_broker::addresses::host_and_port;
+use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use engine::node::ClusterConfig;
 
-use super::{Serve, host_and_port, listeners};
-use crate::security::listener::{ListenerConfig, Protocol};
+use super::{Serve, listeners};
 
 /// The distance between the port of a broker's inter-broker listener and its default inter-node port. Nodes that share
 /// a machine usually have ports that are 1, 100, 1,000 or 10,000 apart, which this number avoids.

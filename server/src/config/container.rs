@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use corelog_broker::security::scope::Configs;
+use corelog_broker::security::stores::{read_file, read_text};
+
 use super::{names, properties};
-use crate::security::scope::Configs;
-use crate::security::stores::{read_file, read_text};
 
 const PREFIX: &str = "KAFKA_";
 /// The file that the variables extend.

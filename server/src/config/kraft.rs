@@ -7,15 +7,15 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use corelog_broker::security::controller_listener::ControllerListener;
+use corelog_broker::security::listener::Protocol;
+use corelog_broker::security::scope::Configs;
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::listener_prefix;
 use engine::metadata::configs::config_docs;
 
 use super::listeners::{bindable, protocol_of, split};
 use super::{Serve, fill};
-use crate::security::controller_listener::ControllerListener;
-use crate::security::listener::Protocol;
-use crate::security::scope::Configs;
 
 const VOTERS: &str = "controller.quorum.voters";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";

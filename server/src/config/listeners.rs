@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use corelog_broker::addresses::parse_address;
+use corelog_broker::security::listener::{ListenerConfig, Protocol};
+use corelog_broker::security::node::HTTP_LISTENER;
+use corelog_broker::security::scope::{Configs, Scope};
 use engine::io::uring::canonical_host_name;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
-
-use crate::security::listener::{ListenerConfig, Protocol};
-use crate::security::node::HTTP_LISTENER;
-use crate::security::scope::{Configs, Scope};
 
 /// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. The host may be empty.
 pub(super) fn split(listener: &str) -> (Option<String>, String) {
@@ -23,12 +23,6 @@ pub(super) fn split(listener: &str) -> (Option<String>, String) {
 pub(super) fn bindable(address: &str) -> String {
     let has_no_host = address.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
     if has_no_host { format!("[::]{address}") } else { address.to_owned() }
-}
-
-/// Parses `HOST:PORT`, removing the brackets of an IPv6 host. The host may be empty, and the port 0.
-pub(super) fn parse_address(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
 /// Returns the security protocol of listener `name`: its entry in `listener.security.protocol.map`, or else the

@@ -5,11 +5,11 @@
 //! - It is ignored and named in a single warning that lists all such settings.
 //! - It prevents startup, because ignoring it could grant access that Kafka would deny.
 
+use corelog_broker::security::scope::Configs;
 use engine::metadata::configs::{broker_configs, config_docs};
 use java_properties::PropertiesIter;
 
 use super::{Serve, kraft, names};
-use crate::security::scope::Configs;
 
 /// Kafka's default for `ssl.engine.factory.class`, which changes nothing.
 const DEFAULT_SSL_ENGINE: &str = "org.apache.kafka.common.security.ssl.DefaultSslEngineFactory";

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use corelog_broker::security::scope::{Configs, Scope};
+use corelog_broker::security::stores::read_text;
 use regex_automata::meta::Regex;
 
 use super::properties;
-use crate::security::scope::{Configs, Scope};
-use crate::security::stores::read_text;
 
 /// The setting that lists the providers' names. It is also the prefix of their own settings.
 const PROVIDERS: &str = "config.providers";

@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use corelog_broker::security::caller::Caller;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::connector::{CallerConnector, LocalNode};
 use crate::admin::ConnectionPool;
 use crate::admin::clock::now;
-use crate::security::caller::Caller;
 
 /// A caller's connections are closed after this time without a request.
 const IDLE_TIME: Duration = Duration::from_secs(30);

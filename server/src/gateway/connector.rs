@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
+use corelog_broker::broker::BrokerConfig;
+use corelog_broker::http_memory::Charge;
+use corelog_broker::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
 use engine::io::DetachedStream;
 use engine::io::mailbox::ExternalSender;
 use engine::link::connection::{Channel, Greeting, Preamble};
@@ -23,9 +26,6 @@ use engine::version::VersionOffer;
 
 use crate::admin::connection::{Connection, Connector, Tool, Transport, cannot_connect, connect};
 use crate::admin::{AdminError, AdminResult, ErrorKind};
-use crate::broker::BrokerConfig;
-use crate::http_memory::Charge;
-use crate::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
 
 /// Connections are kept open between requests while they use at most the descriptor limit divided by this number.
 const DESCRIPTOR_DIVISOR: usize = 32;
@@ -96,7 +96,7 @@ impl LocalNode {
     /// Returns the rate at which a search may read. Reading old records delays the flushes of producers, so the rate falls
     /// as they load this node, which stands for the cluster.
     pub(crate) fn search_bytes_per_s(&self) -> f64 {
-        let usage = self.config.shared.traffic_history.lock().usage.clone();
+        let usage = self.config.shared.usage();
         let load = if usage.rates.bytes_in_per_s < MIN_PRODUCE_BYTES_PER_S { 0.0 } else { usage.max_busy_share };
         (MAX_SEARCH_BYTES_PER_S * (1.0 - load / SEARCH_BUSY_SHARE)).max(MIN_SEARCH_BYTES_PER_S)
     }

@@ -11,6 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use corelog_broker::quota::{ConnectionRates, SampleWindows};
+use corelog_broker::security::audit::Actor;
+use corelog_broker::security::caller::Caller;
+use corelog_broker::security::listener::Listener;
+use corelog_broker::security::node::{HTTP_LISTENER, Security};
+use corelog_broker::security::principal::{ANONYMOUS, principal_of};
+use corelog_broker::security::sasl::scram::Login;
+use corelog_broker::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
 use engine::io::uring;
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::image::MetadataImage;
@@ -23,14 +31,6 @@ use super::connector::LocalNode;
 use super::failures::Failures;
 use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::connection::random_bytes;
-use crate::quota::{ConnectionRates, SampleWindows};
-use crate::security::audit::Actor;
-use crate::security::caller::Caller;
-use crate::security::listener::Listener;
-use crate::security::node::{HTTP_LISTENER, Security};
-use crate::security::principal::{ANONYMOUS, principal_of};
-use crate::security::sasl::scram::Login;
-use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
 
 /// The time that core 0 gets to publish the current metadata after a failed login.
 const REFRESH_DELAY: Duration = Duration::from_millis(50);

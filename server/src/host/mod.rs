@@ -13,7 +13,6 @@ mod kernel;
 mod mounts;
 pub(crate) mod probes;
 pub(crate) mod tuning;
-pub mod user;
 
 #[cfg(test)]
 mod tests;
@@ -25,6 +24,13 @@ use std::str::FromStr;
 use engine::io::uring;
 
 use crate::cores::parse_cores;
+
+/// Denies other users all access to the files and directories that this process creates, including those of libraries.
+#[expect(unsafe_code, reason = "the standard library cannot set the umask")]
+pub fn make_new_files_private() {
+    // SAFETY: the call takes a plain integer and cannot fail.
+    unsafe { libc::umask(0o077) };
+}
 
 /// The machine as this process sees it.
 #[derive(Debug, Clone)]

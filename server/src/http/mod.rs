@@ -5,14 +5,12 @@
 //! another web site has caused.
 //!
 //! Invariants: this module never touches the io_uring instances or files of the data path, and a core never waits for it.
-//! Its buffers count against [`crate::http_memory`].
+//! Its buffers count against [`corelog_broker::http_memory`].
 
 pub(crate) mod api;
 mod assets;
 mod body;
-pub(crate) mod metrics;
-pub(crate) mod monitoring;
+mod monitoring;
 mod origin;
 mod problem;
-mod process;
 pub mod server;

@@ -3,7 +3,6 @@
 //! Invariant: these pages read the cores' counters directly and never wait for a core, so a stalled core shows up in
 //! them. They share no limit with the admin API, except that on connections.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,20 +12,19 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use corelog_broker::broker::BrokerConfig;
+use corelog_broker::health::{is_live, is_ready};
+use corelog_broker::http_memory::Charge;
+use corelog_broker::metrics::{self, ProcFiles};
 use engine::io::{Instant, uring};
 use engine::stats::{CoreStats, Gauge, ReplicationStats};
 use tokio::sync::Mutex;
 
 use super::body::header_text;
 use super::origin::is_rebound_scrape;
-use super::{metrics, process};
-use crate::broker::{BrokerConfig, SharedState};
 use crate::config::ConsoleConfig;
 use crate::gateway::login::HttpPeer;
-use crate::http_memory::Charge;
-use crate::limits::CORE_STALL_TIMEOUT;
 use crate::runtime;
-use crate::stats::topics::MetricsOptions;
 
 /// The paths whose status, but not body, is served without authentication.
 const PROBES: [&str; 2] = ["/live", "/ready"];
@@ -55,7 +53,7 @@ impl AsRef<[u8]> for SharedPage {
 pub(super) struct Monitoring {
     config: Arc<BrokerConfig>,
     console: ConsoleConfig,
-    process: process::ProcFiles,
+    process: ProcFiles,
     /// The pages that may still be in use, oldest first. The lock is held while a page is rendered.
     pages: Mutex<Vec<Weak<MetricsPage>>>,
 }
@@ -66,7 +64,7 @@ fn plain(status: StatusCode, text: impl Into<Body>) -> Response {
 
 impl Monitoring {
     pub(super) fn new(config: Arc<BrokerConfig>, console: ConsoleConfig) -> Monitoring {
-        Monitoring { config, console, process: process::ProcFiles::open(), pages: Mutex::default() }
+        Monitoring { config, console, process: ProcFiles::open(), pages: Mutex::default() }
     }
 
     pub(super) async fn respond(self: Arc<Self>, request: Parts, peer: &HttpPeer) -> Response {
@@ -136,7 +134,7 @@ impl Monitoring {
             return respond(page);
         }
         let render = move || {
-            let text = render_metrics(&monitoring.config, &monitoring.process);
+            let text = metrics::page(&monitoring.config, &monitoring.process);
             let memory = monitoring.config.shared.http_memory.empty_charge();
             memory.force_grow(text.len());
             Arc::new(MetricsPage { text, rendered_at: uring::now(), _memory: memory })
@@ -149,39 +147,6 @@ impl Monitoring {
             Err(error) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n")),
         }
     }
-}
-
-/// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
-pub(crate) fn metrics_text(config: &BrokerConfig) -> String {
-    render_metrics(config, &process::ProcFiles::open())
-}
-
-fn render_metrics(config: &BrokerConfig, process: &process::ProcFiles) -> String {
-    let (shared, settings, now) = (&config.shared, &config.node.settings, uring::now());
-    let (image, certificates) = (shared.image(), config.security.all_tls());
-    let topics = metrics::topics::TopicSnapshot::new(&shared.topics.lock(), now);
-    let node = metrics::Node {
-        is_ready: is_ready(&config.shared),
-        memory_limit_bytes: config.node.memory_bytes,
-        shards: config.node.shards,
-        cpus: shared.cpus.clone(),
-        now,
-        start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
-        is_clustered: config.node.cluster.is_some(),
-        data_dirs: config.node.data_dirs.clone(),
-        certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
-        settings: settings.clone(),
-        options: MetricsOptions::new(&image.broker_values(settings)),
-        image,
-        topics,
-    };
-    metrics::render(&config.shared.core_stats(), &node, &process.stats())
-}
-
-/// Returns true if clients can connect and produce.
-pub(crate) fn is_ready(shared: &SharedState) -> bool {
-    let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
-    listens && shared.core_stats().iter().all(|core| core.is_unready.get() == 0)
 }
 
 /// Parses the query string of `/ready`. Returns `None` for an unknown one, so that a misspelled `in-sync` cannot pass as
@@ -205,58 +170,5 @@ fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
         }
         0 => Some("this node is fenced or has no contact with the active controller".to_owned()),
         replicas => Some(format!("replicas that have not joined their ISR yet: {replicas}")),
-    }
-}
-
-/// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
-/// `shards` threads that serve partitions and the one that manages the cluster metadata.
-pub(crate) fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
-    let cores = shared.core_stats();
-    cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
-}
-
-/// Returns the time since a per-core thread last recorded a heartbeat. It records one when it runs its tasks, so a
-/// large age means that it has stalled.
-fn heartbeat_age(core: &CoreStats, now: Instant) -> Duration {
-    now.since(Instant(core.heartbeat_ns.get()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ready_requires_listening_and_accepting_produce() {
-        let (shared, core) = (SharedState::default(), Arc::new(CoreStats::default()));
-        shared.stats.lock().expect("the stats lock is not poisoned").insert(0, core.clone());
-        assert!(!is_ready(&shared), "not ready before listening");
-        shared.listening.store(true, Ordering::Relaxed);
-        assert!(is_ready(&shared));
-        core.is_unready.set(1);
-        assert!(!is_ready(&shared), "not ready with a full disk");
-        core.is_unready.set(0);
-        shared.stopping.store(true, Ordering::Relaxed);
-        assert!(!is_ready(&shared), "not ready during shutdown");
-    }
-
-    #[test]
-    fn live_requires_a_heartbeat_from_every_core() {
-        let (shared, now) = (SharedState::default(), Instant(100_000_000_000));
-        let add = |at: Instant| {
-            let core = Arc::new(CoreStats::default());
-            core.record_heartbeat(at.0);
-            let index = shared.core_stats().len();
-            shared.stats.lock().expect("the stats lock is not poisoned").insert(index, core);
-        };
-        add(now);
-        assert!(!is_live(&shared, 1, now), "the metadata core has not started");
-        add(now);
-        assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + CORE_STALL_TIMEOUT));
-        let after_timeout = now + CORE_STALL_TIMEOUT + Duration::from_nanos(1);
-        assert!(!is_live(&shared, 1, after_timeout), "both cores are stalled");
-        shared.core_stats()[0].record_heartbeat(after_timeout.0);
-        assert!(!is_live(&shared, 1, after_timeout), "one core is stalled");
-        shared.core_stats()[1].record_heartbeat(after_timeout.0);
-        assert!(is_live(&shared, 1, after_timeout));
     }
 }

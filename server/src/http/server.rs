@@ -23,6 +23,9 @@ use axum::http::header::{
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
+use corelog_broker::broker::BrokerConfig;
+use corelog_broker::limits::ACCEPT_PAUSE;
+use corelog_broker::security::tls::Tls;
 use engine::io::mailbox::ExternalSender;
 use engine::link::eviction::select_eviction_victim;
 use engine::metadata::brokers::{EndpointType, address};
@@ -43,12 +46,9 @@ use super::body::{CONTENT_TYPE_EVENTS, header_text};
 use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
-use crate::broker::BrokerConfig;
 use crate::config::{ConsoleConfig, ConsoleMode, HttpAddress, Settings};
 use crate::gateway::login::HttpPeer;
-use crate::limits::ACCEPT_PAUSE;
 use crate::runtime;
-use crate::security::tls::Tls;
 
 /// The time for the TLS handshake, and for the head of a request including the idle time before it.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-use corelog::security::tls::{PeerAuth, Tls};
+use corelog_broker::security::tls::{PeerAuth, Tls};
 
 use crate::broker::{Broker, Folder, await_some};
 use crate::security::{corelog, start, write_file};

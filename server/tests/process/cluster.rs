@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
 
-use corelog::security::stores::{Store, Stores, read_file};
-use corelog::security::tls;
+use corelog_broker::security::stores::{Store, Stores, read_file};
+use corelog_broker::security::tls;
 use engine::link::trust::NODE_NAME;
 use engine::metadata::configs::broker_configs::ConfigSource;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};

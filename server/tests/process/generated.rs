@@ -12,9 +12,6 @@
 
 mod codec;
 mod node;
-#[path = "../simulation/rng.rs"]
-#[allow(dead_code, reason = "shared with the simulation, which uses more of it")]
-mod rng;
 #[path = "../../../engine/wire/build/schema.rs"]
 #[allow(dead_code, reason = "shared with the code generator, which uses more of it")]
 mod schema;
@@ -23,7 +20,8 @@ mod values;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use corelog::apis::Api;
+use codec::Schemas;
+use corelog_broker::apis::Api;
 use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::protocol::messages::create_acls::AclCreation;
 use engine::protocol::messages::create_topics::CreatableTopic;
@@ -32,12 +30,11 @@ use engine::protocol::messages::{
     CreateAclsRequest, CreateTopicsRequest, FindCoordinatorRequest, MetadataRequest, MetadataResponse,
 };
 use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, Uuid, request_frame};
+use node::{Connection, Node, Outcome};
+use testkit::TestRng;
+use values::{Episode, Values};
 
 use crate::broker::Folder;
-use codec::Schemas;
-use node::{Connection, Node, Outcome};
-use rng::TestRng;
-use values::{Episode, Values};
 
 const REQUESTS_PER_ROUND: u64 = 2_000;
 const RESTARTS_PER_ROUND: u64 = 3;

@@ -106,7 +106,7 @@ fn sighup_reads_the_level_again() {
     assert_eq!(Client::connect(broker.address).and_then(|mut it| it.create_topic()).expect("the broker responds"), 0);
     assert!(!logs_info_at_stop(broker));
 
-    write_file(&folder, "a.toml", "log-level = 'warn,corelog=info,corelog::run=warn'");
+    write_file(&folder, "a.toml", "log-level = 'warn,corelog=info,corelog_broker::run=warn'");
     let broker = start(&folder, "--listen 127.0.0.1:0 --config a.toml").expect("the broker starts");
     reload(&broker, "", "the log level is info after SIGHUP");
     assert!(logs_info_at_stop(broker));

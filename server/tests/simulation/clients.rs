@@ -18,9 +18,9 @@ use engine::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRe
 use engine::protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use engine::protocol::{ErrorCode, Uuid};
+use testkit::TestRng;
 
 use crate::connection::{Connection, ConnectionLost};
-use crate::rng::TestRng;
 use crate::{consumer, producer};
 
 /// The topic that is repeatedly deleted and recreated under load.

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corelog::broker::{BrokerConfig, SharedState};
-use corelog::run;
-use corelog::security::listener::{ListenerConfig, Protocol};
-use corelog::security::node::{Security, SecurityConfig};
+use corelog_broker::broker::{BrokerConfig, SharedState};
+use corelog_broker::run;
+use corelog_broker::security::listener::{ListenerConfig, Protocol};
+use corelog_broker::security::node::{Security, SecurityConfig};
 use engine::io::Io;
 use engine::io::sim::store::SimStore;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
@@ -27,11 +27,8 @@ use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
 use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
-
 use watch::InvariantMonitor;
 
-// The explicit path is needed by tests that include this file with a `path` attribute.
-#[path = "watch.rs"]
 mod watch;
 
 pub(crate) const PORT: u16 = 9092;
@@ -304,7 +301,7 @@ impl Broker {
             let run_core = async move {
                 let core = run::start_core(io, mailbox, &config).await?;
                 watch.add(&core);
-                run::run_started(core, config, |_, _| ready.set(true)).await
+                run::run_started(core, config, Box::new(|_, _| ready.set(true))).await
             };
             async move {
                 if let Err(failure) = run_core.await {

@@ -14,10 +14,10 @@ use engine::protocol::messages::offset_for_leader_epoch::{
 };
 use engine::protocol::{ErrorCode, Uuid};
 use engine::record::{BatchView, Scratch, batches};
+use testkit::TestRng;
 
 use crate::clients::{CHURN, Clients, error, partition_key};
 use crate::connection::{Connection, ConnectionLost};
-use crate::rng::TestRng;
 
 /// The ListOffsets timestamp that requests the log end offset.
 const LATEST: i64 = -1;

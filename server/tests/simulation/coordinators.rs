@@ -12,10 +12,10 @@ use std::rc::Rc;
 use checker::Summary;
 use engine::io::Instant;
 use engine::node::BypassPolicy;
+use testkit::TestRng;
 
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::readers::{FetchOptions, fetch, list_offsets};
-use crate::rng::TestRng;
 use crate::runs::{RECOVERY_TIMEOUT, SeedRun, Workload};
 use crate::seed::{Outcome, random_faults};
 use crate::shared::{CoordinatorLoad, ReconnectingClient, Shared, partition_key_of, run_admin};

@@ -11,10 +11,10 @@ use std::time::Duration;
 use engine::io::{Class, Io};
 use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use testkit::TestRng;
 
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::connection::{self, Connection};
-use crate::rng::TestRng;
 use crate::secured::change_acl;
 use crate::seed::Outcome;
 

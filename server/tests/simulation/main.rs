@@ -17,14 +17,12 @@
 //! clients.
 //!
 //! `replicated` has the cluster workloads, of which `combined` mixes all features;
-//! `secured` and `guarded` cover SASL and ACLs.
+//! `secured` and `guarded` cover SASL and ACLs. `wire` sends single requests to a broker without random faults.
 //!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
 //! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
 //! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
-#[path = "../../../engine/tests/node/captured_log.rs"]
-mod captured_log;
 mod classic;
 mod clients;
 mod cluster;
@@ -44,7 +42,6 @@ mod readers;
 mod reconciling;
 mod replicated;
 mod report;
-mod rng;
 mod runs;
 mod scripted_client;
 mod secured;
@@ -53,6 +50,7 @@ mod shared;
 mod sole_member;
 mod transactions;
 mod uneven;
+mod wire;
 
 use std::cell::RefCell;
 use std::fmt;

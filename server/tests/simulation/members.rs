@@ -8,12 +8,12 @@ use std::rc::Rc;
 
 use engine::io::Io;
 use engine::protocol::ErrorCode;
+use testkit::TestRng;
 
 use crate::clients::Topic;
 use crate::connection::ConnectionLost;
 use crate::offsets::{Committer, commit, committed};
 use crate::readers::{fetch, random_fetch_options};
-use crate::rng::TestRng;
 use crate::shared::{ReconnectingClient, Shared, is_transient};
 
 /// The group of the classic protocol.

@@ -11,11 +11,11 @@ use engine::protocol::messages::offset_commit::{
 use engine::protocol::messages::offset_fetch::{
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
 };
+use testkit::TestRng;
 
 use crate::clients::{Topic, error};
 use crate::connection::ConnectionLost;
 use crate::members::{CLASSIC, CONSUMER};
-use crate::rng::TestRng;
 use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 use crate::transactions::group_of;
 

@@ -15,10 +15,10 @@ use engine::protocol::messages::produce::{
 };
 use engine::protocol::{ApiKey, ErrorCode, Records, Uuid};
 use engine::record::{BatchBuilder, Codec};
+use testkit::TestRng;
 
 use crate::clients::{CHURN, Clients, Topic, error, partition_key};
 use crate::connection::{Connection, ConnectionLost};
-use crate::rng::TestRng;
 
 /// The number of batches that a broker remembers per producer. With more in flight, retries could not be deduplicated.
 const MAX_IN_FLIGHT: usize = 5;

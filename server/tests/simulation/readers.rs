@@ -12,11 +12,11 @@ use engine::protocol::messages::list_offsets::{
 use engine::protocol::{ErrorCode, Uuid};
 use engine::record::batches;
 use engine::record::control::parse_marker;
+use testkit::TestRng;
 
 use crate::clients::{Topic, error};
 use crate::connection::ConnectionLost;
 use crate::consumer::unpack_batch;
-use crate::rng::TestRng;
 use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 
 /// The first Fetch version that identifies topics by id.

@@ -38,9 +38,9 @@ use checker::Summary;
 use engine::io::Instant;
 use engine::io::sim::{Faults, World};
 use engine::node::BypassPolicy;
+use testkit::TestRng;
 
 use crate::cluster::{BrokerOptions, Cluster};
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 pub(crate) use corruption::run_corruption;
 use known::Topic;

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{CrashKind, Faults};
+use testkit::TestRng;
 
 use crate::cluster::Cluster;
 use crate::ledger::CorruptionLedger;
-use crate::rng::TestRng;
 use crate::use_virtual_log_time;
 
 /// Maximum duration of one broker run, in virtual time.

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use corelog::security::sasl::scram::{self, Login};
-use corelog::security::tokens;
+use corelog_broker::security::sasl::scram::{self, Login};
+use corelog_broker::security::tokens;
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Class, Instant, Io};
 use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
@@ -21,10 +21,10 @@ use engine::node::BypassPolicy;
 use engine::protocol::messages::*;
 use engine::protocol::{ErrorCode, Records};
 use engine::record::BatchBuilder;
+use testkit::TestRng;
 
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::connection::{Connection, ConnectionLost};
-use crate::rng::TestRng;
 
 const TOPICS: [&str; 3] = ["a-1", "a-2", "b-1"];
 const PATTERNS: [(PatternType, &str); 6] = [

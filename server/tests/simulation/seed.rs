@@ -12,6 +12,7 @@ use engine::io::Instant;
 use engine::io::sim::{Coverage, Faults};
 use engine::limits::DELETION_STEP_BYTES;
 use engine::node::BypassPolicy;
+use testkit::TestRng;
 
 use crate::clients::{Clients, Topic, WorkloadConfig, list_topics, partition_key};
 use crate::cluster::{BrokerOptions, Cluster};
@@ -20,7 +21,6 @@ use crate::consumer::{FetchPosition, fetch};
 use crate::env_number;
 use crate::ledger::LossCause;
 use crate::producer::append_one;
-use crate::rng::TestRng;
 use crate::runs::{SeedRun, Workload};
 
 /// Minimum number of acknowledged records per seed.

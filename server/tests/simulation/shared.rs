@@ -13,11 +13,11 @@ use engine::protocol::messages::create_topics::{
 };
 use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::{ErrorCode, Request};
+use testkit::TestRng;
 
 use crate::clients::{Topic, error, list_topics, partition_key};
 use crate::connection::{Connection, ConnectionLost, ResponseFrame};
 use crate::replicated::Router;
-use crate::rng::TestRng;
 
 /// The topic that transactions write to. The checker models each partition as an append-only list.
 const LISTS: &str = "lists";

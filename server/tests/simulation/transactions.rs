@@ -29,10 +29,10 @@ use engine::protocol::messages::txn_offset_commit::{
 };
 use engine::protocol::{ErrorCode, Records, Request, Uuid};
 use engine::record::{BatchBuilder, Codec};
+use testkit::TestRng;
 
 use crate::clients::{Topic, error};
 use crate::readers::{fetch, random_fetch_options};
-use crate::rng::TestRng;
 use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 
 /// Transaction timeout short enough for the broker to abort abandoned transactions. With the long timeout, the next

@@ -26,11 +26,11 @@ use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use engine::protocol::{Records, request_frame};
+use testkit::TestRng;
 
 use crate::clients::Topic;
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::connection::Connection;
-use crate::rng::TestRng;
 use crate::runs::SETTLE_TIME;
 use crate::scripted_client::{AckedState, ScriptedClient, Step};
 use crate::{env_number, init_logging, use_virtual_log_time};

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use corelog_broker::stats::report::NodeStatsRequest;
 use engine::coordinator::CoordinatorKind;
 use engine::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
@@ -23,7 +24,6 @@ use crate::admin::error::{AdminError, AdminResult, ErrorKind, did_you_mean};
 use crate::admin::metadata::{TopicInfo, TopicPartition};
 use crate::admin::routing::in_parallel;
 use crate::admin::units::count;
-use crate::stats::report::NodeStatsRequest;
 
 /// The time between two readings of the replicas' sizes, unless a group is observed for longer.
 const REPLICA_OBSERVATION: Duration = Duration::from_secs(2);

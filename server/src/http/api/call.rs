@@ -10,6 +10,7 @@ use axum::http::header::{CONTENT_TYPE, SET_COOKIE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use corelog_broker::http_memory::RequestMemory;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,7 +21,6 @@ use crate::gateway::login::{Grant, HttpPeer, Logins};
 use crate::gateway::sessions::{SessionKey, Sessions};
 use crate::http::body::{CONTENT_TYPE_EVENTS, retaining, to_json};
 use crate::http::problem::{ApiResult, Problem};
-use crate::http_memory::RequestMemory;
 
 pub(super) const CONTENT_TYPE_JSON: &str = "application/json";
 /// A silent stream sends a comment after this time. The write also detects a client that has left.

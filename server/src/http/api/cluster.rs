@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use corelog_broker::stats::summary::{CoreUsage, DirUsage, Event, NodeUsage, TrafficPoint};
 use serde::Deserialize;
 
 use super::call::Call;
@@ -15,7 +16,6 @@ use crate::admin::overview::{NodeOverview, Overview};
 use crate::admin::transactions::Transaction;
 use crate::admin::{AdminError, ErrorKind, values};
 use crate::http::problem::{ApiResult, Problem};
-use crate::stats::summary::{CoreUsage, DirUsage, Event, NodeUsage, TrafficPoint};
 
 const DEFAULT_WINDOW_S: u32 = 300;
 /// The default of `corelog explain --commit-interval`.

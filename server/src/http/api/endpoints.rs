@@ -2,13 +2,13 @@
 
 use axum::http::{Method, StatusCode};
 use bytes::Bytes;
+use corelog_broker::stats::summary::Event;
 
 use super::call::Call;
 use super::endpoint::{Effect, Endpoint, NoQuery};
 use super::{cluster, groups, operations, records, security, session, topics};
 use crate::gateway::callers::Workload;
 use crate::http::problem::ApiResult;
-use crate::stats::summary::Event;
 
 /// The OpenAPI document. A test checks that it matches [`all`].
 const OPENAPI: &str = include_str!("../../../docs/openapi.json");

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use corelog_broker::stats::summary::{LagOrder, LagPoint, LaggingGroup};
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;
@@ -11,7 +12,6 @@ use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
 use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
 use crate::admin::{TopicPartition, values};
 use crate::http::problem::{ApiResult, Problem};
-use crate::stats::summary::{LagOrder, LagPoint, LaggingGroup};
 
 pub(super) fn list(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<GroupSummary>> {
     let (mut names, warnings) = call.admin().find_group_names()?;

@@ -1,11 +1,11 @@
 //! Pages of lists. A cursor holds the key of the last item, so a list may change between two pages.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use corelog_broker::stats::summary::MAX_ROWS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::http::problem::{ApiResult, Problem};
-use crate::stats::summary::MAX_ROWS;
 
 const DEFAULT_LIMIT: usize = 100;
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use corelog_broker::stats::summary::{TopicQuery, TopicRow};
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;
@@ -12,7 +13,6 @@ use crate::admin::metadata::TopicInfo;
 use crate::admin::topics::{PartitionDescription, TopicChange, TopicSpec, replication_factor};
 use crate::admin::{AdminError, ErrorKind, values};
 use crate::http::problem::{ApiResult, Problem};
-use crate::stats::summary::{TopicQuery, TopicRow};
 
 /// No topic name is longer.
 const MAX_NAME_BYTES: usize = 249;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use engine::protocol::{ApiKey, Uuid};
 use engine::record::{BatchBuilder, Codec};
 use serde_json::{Value, json};
+use testkit::TestRng;
 
 use super::codec::Response;
-use super::rng::TestRng;
 use super::schema::Field;
 
 /// The longest string that leaves space for an index within the protocol's limit.

@@ -41,6 +41,7 @@ use engine::io::Instant;
 use engine::io::sim::store::{Refusal, StoreMethod};
 use engine::io::sim::{Coverage, FaultClass, Faults, World};
 use engine::node::BypassPolicy;
+use testkit::TestRng;
 
 use self::features::{Feature, Features};
 use self::history::History;
@@ -52,7 +53,6 @@ use super::tiered::Tiering;
 use super::versions::Builds;
 use super::{addresses, broker_options, cluster_of, ms};
 use crate::cluster::Cluster;
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 /// The minimum number of acknowledged records per seed.

@@ -3,13 +3,14 @@
 //! Each key is written only a few times, so that no later value hides a difference. Replication is throttled, so that
 //! faults can hit during catch-up.
 
+use testkit::TestRng;
+
 use super::atomic::Writer;
 use super::known::Topic;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, ScenarioClient, TOPIC_RESOURCE};
 use super::{load, ms};
 use crate::connection::ConnectionLost;
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 const KEY: u64 = 0;

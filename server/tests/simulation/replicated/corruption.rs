@@ -5,6 +5,8 @@ use std::path::Path;
 
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::protocol::messages::ProduceRequest;
+use testkit::CapturedLog;
+use testkit::TestRng;
 
 use super::known::Topic;
 use super::load::{self, Clients};
@@ -12,9 +14,7 @@ use super::nemesis::Nemesis;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, ScenarioClient, TOPIC_RESOURCE};
 use super::{MIN_ACKNOWLEDGED, addresses, broker_options, cluster_of, ms, outcome, sweep};
-use crate::captured_log::CapturedLog;
 use crate::cluster::{Broker, Cluster};
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 /// Number of corruptions injected per seed, one at a time.

@@ -11,6 +11,7 @@ use engine::node::MaxDisk;
 use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
 use engine::protocol::messages::produce::ProduceResponse;
 use engine::record::BatchBuilder;
+use testkit::TestRng;
 
 use super::known::{Topic, TopicPartition};
 use super::load::{self, Clients};
@@ -19,7 +20,6 @@ use super::scripted::{ScenarioClient, TOPIC_RESOURCE};
 use super::{addresses, broker_options, cluster_of, ms};
 use crate::cluster::{Broker, Cluster};
 use crate::connection::ConnectionLost;
-use crate::rng::TestRng;
 
 const OWN: TopicPartition = (Topic::Kept, 0);
 /// The partition that moves or is tiered.

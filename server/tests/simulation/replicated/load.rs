@@ -29,6 +29,7 @@ use engine::protocol::messages::list_offsets::{
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
 use engine::protocol::{ErrorCode, Records};
 use engine::record::{BatchBuilder, BatchView, Scratch, batches};
+use testkit::TestRng;
 
 use super::known::{ClientHistory, Record, Topic, TopicPartition};
 use super::router::Router;
@@ -37,7 +38,6 @@ use super::sharing::{self, Deliveries};
 use super::{atomic, ms, voters};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
-use crate::rng::TestRng;
 use crate::shared::{CoordinatorLoad, Shared};
 use crate::{classic, reconciling};
 

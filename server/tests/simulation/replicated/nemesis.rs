@@ -6,12 +6,12 @@ use std::rc::Rc;
 
 use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults};
+use testkit::TestRng;
 
 use super::load::Clients;
 use super::ms;
 use super::versions::Builds;
 use crate::cluster::{Broker, Cluster};
-use crate::rng::TestRng;
 
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,

@@ -14,6 +14,7 @@ use engine::io::sim::{Faults, World};
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
 use serde::de::DeserializeOwned;
+use testkit::TestRng;
 
 use super::known::Topic;
 use super::load::{self, Clients};
@@ -22,7 +23,6 @@ use super::scripted::BROKER_RESOURCE;
 use super::{MIN_FAULTS, MIN_IN_TRANSACTIONS, Router, addresses, broker_options, cluster_of, ms, outcome, sweep};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 const BROKERS: i32 = 5;

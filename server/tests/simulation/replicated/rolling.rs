@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use engine::io::sim::{CrashKind, Faults};
 use engine::stats::{Gauge, ReplicationStats};
+use testkit::TestRng;
 
 use super::known::Topic;
 use super::load::Clients;
 use super::ms;
 use super::scenarios::run_scenario;
 use crate::cluster::{Broker, Cluster};
-use crate::rng::TestRng;
 
 const AUTOMATIC: (&str, &str) = ("controller.auto.replace.disk", "true");
 /// Kafka's default, which leaves the return of leaders to the mechanism under test.

@@ -8,11 +8,11 @@ use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindC
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use engine::protocol::{Request, Uuid};
 use futures_lite::future::or;
+use testkit::TestRng;
 
 use super::known::TopicPartition;
 use super::ms;
 use crate::connection::{Connection, ConnectionLost, ResponseFrame};
-use crate::rng::TestRng;
 
 /// A partition's metadata as reported by one broker.
 #[derive(Debug, Clone, Default)]

@@ -13,6 +13,7 @@ use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindC
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
+use testkit::TestRng;
 
 use super::atomic::Writer;
 use super::known::{Topic, TopicPartition};
@@ -23,7 +24,6 @@ use super::{Router, addresses, broker_options, cluster_of, ms, outcome, sweep};
 use crate::clients::error;
 use crate::cluster::Cluster;
 use crate::connection::Connection;
-use crate::rng::TestRng;
 use crate::secured::change_acl;
 use crate::seed::Outcome;
 

@@ -10,13 +10,13 @@ use std::rc::Rc;
 
 use engine::io::sim::store::{SimStore, StoreMode};
 use engine::io::store::StoreErrorKind;
+use testkit::TestRng;
 
 use super::load::Clients;
 use super::ms;
 use super::nemesis::Nemesis;
 use super::scripted::ScenarioClient;
 use crate::cluster::Cluster;
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 /// The store of a cluster, and the source of its faults.

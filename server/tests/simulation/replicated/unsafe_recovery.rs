@@ -4,12 +4,12 @@
 use engine::io::sim::CrashKind;
 use engine::node::claim_metadata;
 use engine::quorum::unsafe_recovery::Survivor;
+use testkit::TestRng;
 
 use super::known::Topic;
 use super::nemesis::Nemesis;
 use super::{ms, scenarios};
 use crate::cluster::{Broker, Cluster, DATA_DIR};
-use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 /// Does what `corelog metadata force-standalone` does, on a stopped broker.

@@ -9,10 +9,10 @@ use engine::metadata::configs::broker_configs::MAX_VERSION;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest, UpdateFeaturesResponse};
 use engine::version::Version;
+use testkit::TestRng;
 
 use super::load::Clients;
 use crate::cluster::{Broker, Cluster};
-use crate::rng::TestRng;
 
 /// The random stream that picks the builds.
 const STREAM: u64 = 0x7665_7273;

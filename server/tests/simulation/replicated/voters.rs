@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use corelog::handlers::quorum::METADATA_TOPIC;
+use corelog_broker::handlers::quorum::METADATA_TOPIC;
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,

@@ -12,6 +12,7 @@ use engine::protocol::messages::create_topics::{
     CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest, CreateTopicsResponse,
 };
 use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
+use testkit::TestRng;
 
 use super::known::{Record, Topic};
 use super::router::PartitionView;
@@ -19,7 +20,6 @@ use super::{Router, addresses, broker_options, cluster_of, load, ms};
 use crate::clients::error;
 use crate::cluster::{BrokerOptions, Cluster, DATA_DIR};
 use crate::connection::Connection;
-use crate::rng::TestRng;
 
 /// The brokers' `replica.lag.time.max.ms`, plus the time to detect a hung disk and to change the metadata.
 const HANDOVER_TIME: Duration = Duration::from_millis(2_500 + 1_200);

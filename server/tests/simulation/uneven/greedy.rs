@@ -9,9 +9,9 @@ use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use engine::protocol::{Records, Uuid};
 use engine::record::BatchBuilder;
+use testkit::TestRng;
 
 use super::{NO_ROLL_MS, Swarm};
-use crate::rng::TestRng;
 use crate::scripted_client::{ScriptedClient, Step};
 use crate::sole_member::SoleMember;
 

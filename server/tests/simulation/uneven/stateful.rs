@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use engine::io::Io;
 use engine::protocol::ErrorCode;
+use testkit::TestRng;
 
 use super::{NO_ROLL_MS, Swarm};
-use crate::rng::TestRng;
 use crate::scripted_client::{ScriptedClient, Step};
 use crate::sole_member::SoleMember;
 

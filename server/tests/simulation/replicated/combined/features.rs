@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::rng::TestRng;
+use testkit::TestRng;
 
 macro_rules! features {
     ($($(#[$doc:meta])* $name:ident,)*) => {

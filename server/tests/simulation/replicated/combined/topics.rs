@@ -6,6 +6,7 @@ use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_topics::{
     CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, CreateTopicsResponse,
 };
+use testkit::TestRng;
 
 use super::features::{Feature, Features};
 use super::workload::{Workload, require, retry};
@@ -14,7 +15,6 @@ use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
 use crate::replicated::scripted::BROKER_RESOURCE;
-use crate::rng::TestRng;
 
 /// The topic that is tiered in every seed with tiering.
 pub(super) const EVENTS: &str = "events";

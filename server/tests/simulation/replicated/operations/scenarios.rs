@@ -7,6 +7,7 @@ use engine::controller::operations::api::{
 };
 use engine::io::sim::{CrashKind, Faults, World};
 use serde::de::DeserializeOwned;
+use testkit::TestRng;
 
 use super::super::known::Topic;
 use super::super::load::Clients;
@@ -15,7 +16,6 @@ use super::super::scripted::ScenarioClient;
 use super::super::{addresses, broker_options, cluster_of, ms, sweep};
 use super::call;
 use crate::cluster::{Broker, Cluster};
-use crate::rng::TestRng;
 
 /// A throttle at which copying one partition takes several seconds.
 const SLOW: Option<u64> = Some(40_000);

@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use checker::Summary;
 use engine::io::Instant;
+use testkit::TestRng;
 
 use super::{prepare, start_members};
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::replicated::broker_options;
 use crate::replicated::known::Topic;
 use crate::replicated::load::{self, Clients};
-use crate::rng::TestRng;
 use crate::runs::{SeedRun, Workload};
 use crate::seed::{Outcome, random_faults};
 

@@ -13,9 +13,9 @@ use engine::node::MaxDisk;
 use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
 use engine::protocol::messages::produce::ProduceResponse;
 use engine::shard::message::PartitionId;
+use testkit::CapturedLog;
 
 use super::Tiering;
-use crate::captured_log::CapturedLog;
 use crate::cluster::{Broker, Cluster};
 use crate::connection::ConnectionLost;
 use crate::replicated::atomic::Writer;

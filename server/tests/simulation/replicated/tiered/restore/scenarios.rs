@@ -17,6 +17,7 @@ use engine::protocol::messages::offset_commit::{
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 use engine::protocol::messages::produce::ProduceResponse;
 use serde::de::DeserializeOwned;
+use testkit::TestRng;
 
 use super::{restore, resume_retention, run_command};
 use crate::cluster::Cluster;
@@ -24,7 +25,6 @@ use crate::connection::ConnectionLost;
 use crate::replicated::known::Topic::{self, Kept, Short};
 use crate::replicated::scripted::{BROKER_RESOURCE, TOPIC_RESOURCE};
 use crate::replicated::{Router, addresses, broker_options, cluster_of, load, ms};
-use crate::rng::TestRng;
 
 type Configs = &'static [(&'static str, &'static str)];
 

@@ -1,0 +1,341 @@
+//! Per-core broker state, shared by that core's connections and request handlers.
+//!
+//! Invariant: a [`Broker`] shares with other cores only values that are `Send` and documented as shared. This module
+//! knows nothing of the wire format or of files.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use engine::io::Io;
+use engine::io::local::Notify;
+use engine::limits::{
+    CONNECTION_BYTES, CONNECTIONS_PER_CORE, RUNTIME_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors,
+    max_unauthenticated_peers,
+};
+use engine::link::frame::Sender;
+use engine::memory::max_connections;
+use engine::metadata;
+use engine::metadata::brokers::Endpoint;
+use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
+use engine::metadata::image::LocalImage;
+use engine::metadata::image::MetadataImage;
+use engine::node::remote_admin::RemoteAdmin;
+use engine::node::{Core, NodeConfig};
+use engine::protocol::MAX_ELEMENTS;
+use engine::sharing::session::ShareSessions;
+use engine::stats::CoreStats;
+
+use crate::http_memory::HttpMemory;
+use crate::large_requests::LargeRequestPool;
+use crate::limits;
+use crate::logging::LevelControl;
+use crate::quota::{QuotaManager, QuotaUsage};
+use crate::security::audit::Audit;
+use crate::security::authorizer::{AuthorizationCache, Authorizer};
+use crate::security::node::Security;
+use crate::security::preauth::HandshakePool;
+use crate::stats::clients::Queries;
+use crate::stats::history::{LagHistory, TrafficHistory};
+use crate::stats::shared_table::SharedTable;
+use crate::stats::summary::{CachedTotals, NodeUsage};
+use crate::stats::topics::{SharedTopicTable, TrafficBuffer};
+
+/// The node's startup configuration, shared by all cores.
+pub struct BrokerConfig {
+    /// The engine's configuration.
+    pub node: Arc<NodeConfig>,
+    /// The listeners and their authentication settings.
+    pub security: Security,
+    /// True if a data or journal directory is held in memory, so that a reboot erases it.
+    pub has_volatile_storage: bool,
+    /// Mutable state shared by all cores.
+    pub shared: SharedState,
+}
+
+/// Node-wide state that all cores access directly, through atomics and locks. Otherwise, cores normally communicate by
+/// messages.
+#[derive(Debug, Default)]
+pub struct SharedState {
+    /// Number of open client connections across all cores.
+    pub connections: AtomicUsize,
+    /// Number of open connections that exceeded the connection rate quota and are waiting to be closed.
+    pub throttled_connections: AtomicUsize,
+    /// Number of open connections per client IP address.
+    pub connections_by_ip: Mutex<BTreeMap<IpAddr, i64>>,
+    /// Whether clients can connect.
+    pub listening: AtomicBool,
+    /// Whether shutdown has been requested.
+    pub stopping: AtomicBool,
+    /// Whether shutdown has completed.
+    pub stopped: AtomicBool,
+    /// Whether a SIGHUP has arrived since the certificates were last reloaded.
+    pub reload_requested: AtomicBool,
+    /// The node's log levels.
+    pub log_levels: LevelControl,
+    /// How much of its quota each client has used recently. Clients without a quota are not tracked.
+    pub quota_usage: Arc<Mutex<QuotaUsage>>,
+    /// The CPU of each core. Empty in a simulation.
+    pub cpus: Vec<usize>,
+    /// The Unix time in milliseconds at which the first core started.
+    pub start_time_ms: OnceLock<i64>,
+    /// The statistics of topics, partitions and data directories.
+    pub topics: SharedTopicTable,
+    /// The current load of the node, and its traffic over the last hour. Empty in a simulation.
+    pub traffic_history: SharedTable<TrafficHistory>,
+    /// The lag of the node's groups over the last hour. Empty in a simulation.
+    pub lag_history: SharedTable<LagHistory>,
+    /// The memory budget of the HTTP server.
+    pub http_memory: Arc<HttpMemory>,
+    /// The identity of this process in inter-node frames. Set before clients can connect, except on a single node.
+    pub link_identity: OnceLock<Sender>,
+    /// The open requests for the statistics of all cores.
+    pub queries: Queries,
+    /// A recent metadata image, for threads that are not cores.
+    pub image: Mutex<Arc<MetadataImage>>,
+    /// The statistics of each core that has started, by core index.
+    pub stats: Mutex<BTreeMap<usize, Arc<CoreStats>>>,
+}
+
+impl SharedState {
+    /// Returns the statistics of the cores that have started, in the order of their indexes.
+    pub fn core_stats(&self) -> Vec<Arc<CoreStats>> {
+        self.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
+    }
+
+    /// Returns the cluster metadata as of up to a second ago. It is empty while the node starts.
+    pub fn image(&self) -> Arc<MetadataImage> {
+        self.image.lock().expect("the image lock is not poisoned").clone()
+    }
+
+    /// Returns the node's recent load. Only for threads that are not cores.
+    pub fn usage(&self) -> Arc<NodeUsage> {
+        self.traffic_history.lock().usage.clone()
+    }
+
+    pub(crate) fn set_image(&self, image: Arc<MetadataImage>) {
+        let _freed_after_unlocking =
+            std::mem::replace(&mut *self.image.lock().expect("the image lock is not poisoned"), image);
+    }
+}
+
+/// State shared by the connections and request handlers of one core.
+pub struct Broker {
+    /// This core's handle to the storage and replication engine.
+    pub core: Core,
+    /// The node's startup configuration.
+    pub config: Arc<BrokerConfig>,
+    /// The sessions of the share consumers (KIP-932) that are connected to this core.
+    pub share_sessions: RefCell<ShareSessions>,
+    /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
+    pub producer_ids: RefCell<Range<i64>>,
+    /// Serves the requests of `corelog remote`.
+    pub remote_admin: RemoteAdmin,
+    /// Broker configs that request handlers need often and that cannot change without a restart.
+    pub limits: FixedLimits,
+    /// The ACL authorizer; `None` if authorization is disabled.
+    pub authorizer: Option<Arc<Authorizer>>,
+    /// Cache of the topic operations that recently passed an ACL check.
+    pub authorization_cache: RefCell<AuthorizationCache>,
+    /// The audit log, which records denied requests and administrative changes.
+    pub audit: Audit,
+    /// This core's connections that have not authenticated yet.
+    pub preauth: Rc<HandshakePool>,
+    /// Tracks client usage and computes throttle times.
+    pub quotas: Rc<QuotaManager>,
+    /// The fetched records and the errors that this core has yet to publish.
+    pub traffic: TrafficBuffer,
+    /// The last counts of partitions that a console has requested.
+    pub(crate) totals: RefCell<Option<CachedTotals>>,
+    /// Notified when the node begins to shut down.
+    pub stopping: Notify,
+    /// Wakes the task that frees memory by closing slow connections. It is notified when a request has to wait for
+    /// memory to hold its response.
+    pub memory_pressure: Notify,
+    /// The memory pool for decoding large ListOffsets and DeleteRecords requests.
+    ///
+    /// These requests hold their memory while they wait for partition logs, and a user who controls a topic can make
+    /// that wait arbitrarily long. A separate pool keeps them from blocking other large requests.
+    pub large_log_requests: LargeRequestPool,
+    /// The memory pool for decoding large requests. ListOffsets and DeleteRecords have a separate pool, because they
+    /// can hold their memory for a long time.
+    pub large_requests: LargeRequestPool,
+}
+
+/// Configs that are read once at startup; changing them requires a restart.
+#[derive(Debug, Clone, Copy)]
+pub struct FixedLimits {
+    /// The largest request in bytes (`socket.request.max.bytes`).
+    pub request_bytes: usize,
+    /// Maximum total number of array elements in one request, derived from `--memory`.
+    pub request_elements: usize,
+    /// Maximum size of a Fetch response in bytes (`fetch.max.bytes`).
+    pub fetch_bytes: usize,
+    /// Whether consumers are sent to a follower in their rack (`replica.selector.class`).
+    pub reads_by_rack: bool,
+    /// Idle time after which a connection is closed (`connections.max.idle.ms`). A negative config value means never.
+    pub idle_timeout: Duration,
+    /// Whether Metadata requests create missing topics (`auto.create.topics.enable`).
+    pub auto_create_topics: bool,
+    /// Maximum number of partitions in a DescribeTopicPartitions response (`max.request.partition.size.limit`).
+    pub described_partitions: usize,
+    /// Maximum number of share sessions on the node (`group.share.max.share.sessions`).
+    pub share_sessions: usize,
+    /// Whether the `consumer` group protocol is enabled (`group.coordinator.rebalance.protocols`).
+    pub consumer_groups: bool,
+}
+
+impl FixedLimits {
+    fn new(values: &BrokerValues<'_>, memory_bytes: u64) -> FixedLimits {
+        let size = |name| usize::try_from(values.number(name)).unwrap_or(0);
+        let idle_ms = u64::try_from(values.number("connections.max.idle.ms")).unwrap_or(u64::MAX);
+        FixedLimits {
+            request_bytes: size("socket.request.max.bytes"),
+            request_elements: limits::max_request_elements(memory_bytes).min(MAX_ELEMENTS),
+            fetch_bytes: size("fetch.max.bytes"),
+            reads_by_rack: values.text("replica.selector.class").is_some(),
+            idle_timeout: Duration::from_millis(idle_ms),
+            auto_create_topics: values.boolean("auto.create.topics.enable"),
+            described_partitions: size("max.request.partition.size.limit"),
+            share_sessions: size("group.share.max.share.sessions"),
+            consumer_groups: values
+                .list("group.coordinator.rebalance.protocols")
+                .any(|protocol| protocol == "consumer"),
+        }
+    }
+}
+
+impl Broker {
+    /// Creates the broker state for a core that serves client connections.
+    pub fn new(core: Core, config: Arc<BrokerConfig>) -> Rc<Broker> {
+        let image = core.image();
+        let values = image.broker_values(&config.node.settings);
+        let fixed = FixedLimits::new(&values, config.node.memory_bytes);
+        let budget = config.shared.quota_usage.clone();
+        let quotas = Rc::new(QuotaManager::new(core.clone(), budget, &values, config.node.memory_bytes));
+        let authorizer = Authorizer::new(&values).map(Arc::new);
+        let budget = core.memory_budget().clone();
+        let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
+        let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
+        Rc::new(Broker {
+            authorization_cache: RefCell::default(),
+            audit: config.security.audit.fork(),
+            preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),
+            remote_admin: RemoteAdmin::new(&core),
+            core,
+            config,
+            share_sessions,
+            producer_ids: RefCell::new(0..0),
+            limits: fixed,
+            authorizer,
+            quotas,
+            traffic: TrafficBuffer::default(),
+            totals: RefCell::default(),
+            stopping: Notify::default(),
+            memory_pressure: Notify::default(),
+            large_log_requests: LargeRequestPool::default(),
+            large_requests: LargeRequestPool::default(),
+        })
+    }
+
+    /// Returns the core's handle to the clock, randomness, disk and network.
+    pub fn io(&self) -> &Io {
+        self.core.io()
+    }
+
+    /// Returns the newest snapshot of the cluster metadata that every core has applied.
+    pub fn image(&self) -> LocalImage {
+        self.core.image()
+    }
+
+    /// Returns the static broker configs, keyed by their Kafka names.
+    pub fn settings(&self) -> &Settings {
+        &self.config.node.settings
+    }
+
+    /// Returns the node's connection limit: the dynamic config `max.connections`, capped by the available file
+    /// descriptors, memory and cores.
+    pub fn max_connections(&self) -> usize {
+        let image = self.image();
+        let max = image.broker_values(self.settings()).number("max.connections");
+        let max = usize::try_from(max).unwrap_or(0);
+        let cores = self.core.shards() + 1;
+        let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
+        let per_core = max_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
+        let max = max.min(self.config.node.serving_cores() * per_core.min(CONNECTIONS_PER_CORE));
+        // Each shard has two connections to each broker, as does the metadata core.
+        let inter_node = |all| {
+            if self.config.node.cluster.is_some() {
+                max_unauthenticated_peers(all) + 2 * cores * image.brokers.len()
+            } else {
+                0
+            }
+        };
+        max.min(
+            self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores, inter_node(all))),
+        )
+    }
+
+    /// Returns the advertised endpoint of broker `id` for `listener`. Returns `None` if there is none or the broker is
+    /// fenced.
+    pub fn endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
+        Broker::last_endpoint(image, id, listener).filter(|_| !image.is_fenced(id))
+    }
+
+    /// Returns the endpoint that broker `id` last registered for `listener`, even if the broker is fenced.
+    pub fn last_endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
+        image.brokers.get(&id)?.endpoints.iter().find(|endpoint| endpoint.listener == listener)
+    }
+
+    /// Returns all unfenced brokers that advertise `listener`, with their endpoints.
+    pub fn reachable<'i>(
+        image: &'i MetadataImage,
+        listener: &str,
+    ) -> impl Iterator<Item = (&'i metadata::brokers::Broker, &'i Endpoint)> {
+        image
+            .brokers
+            .values()
+            .filter_map(move |broker| Some((&**broker, Broker::endpoint(image, broker.id, listener)?)))
+    }
+
+    /// Returns this broker's node id.
+    pub fn node_id(&self) -> i32 {
+        self.config.node.node_id
+    }
+
+    /// Returns true once shutdown has been requested.
+    pub fn is_stopping(&self) -> bool {
+        self.config.shared.stopping.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns the memory used by an idle connection, in bytes.
+pub fn connection_bytes(has_tls: bool) -> usize {
+    if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES }
+}
+
+/// Returns how many of the process's `all` file descriptors client connections may use.
+///
+/// Descriptors for log files, each core's runtime and inter-node connections are set aside first. The result never
+/// falls below a fixed minimum, so a broker with a very low limit still serves some clients.
+fn connection_descriptors(all: usize, cores: usize, inter_node: usize) -> usize {
+    let others = log_descriptors(all) + RUNTIME_DESCRIPTORS * (1 + cores) + inter_node;
+    all.saturating_sub(others).max(limits::MIN_CONNECTIONS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_leave_descriptors_to_the_log_and_the_cores() {
+        assert_eq!(connection_descriptors(1024, 3, 34), 512 - 64 - 34);
+        assert_eq!(connection_descriptors(64, 3, 0), limits::MIN_CONNECTIONS);
+        assert!(connection_descriptors(1 << 20, 65, 0) > 500_000);
+    }
+}

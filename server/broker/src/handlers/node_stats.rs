@@ -1,0 +1,117 @@
+//! The handler of CorelogNodeStats, the API that `corelog top` and `corelog client list` use.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::{BYTES_PER_COST, YieldBudget};
+use engine::memory::Class as Memory;
+use engine::protocol::ApiError;
+use engine::protocol::messages::corelog_node_stats::{CorelogNodeStatsRequest, CorelogNodeStatsResponse};
+
+use super::cluster::authorize_cluster;
+use super::{error_fields, json_body};
+use crate::broker::Broker;
+use crate::handlers::access::allows;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::response_memory::wait_for_memory;
+use crate::security::authorizer::{Operation, Resource};
+use crate::stats::node::{core_reports, dir_reports, latencies};
+use crate::stats::ranking::Ranking;
+use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, TopicReport};
+
+/// The longest request body that is parsed.
+const MAX_BODY_BYTES: usize = 1 << 10;
+/// The memory for one topic or connection of a report: two candidates in a ranking, and the JSON.
+const ROW_BYTES: usize = 1 << 10;
+/// How long a report waits for the other cores.
+const CORE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The topics that are read from the table in one step.
+const TOPICS_PER_STEP: usize = 256;
+
+/// Reports this broker's statistics. Needs Describe on the cluster, and lists only topics that the client may describe.
+///
+/// # Errors
+/// If the request is malformed, or the client disconnects while the request waits for memory.
+pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CorelogNodeStatsRequest<'_> = context.decode()?;
+    let request = authorize_cluster(broker, context, Operation::Describe).and_then(|()| parse(&request.body));
+    let (mut body, budget) = (Vec::new(), broker.core.memory_budget());
+    if let Ok(request) = request {
+        let bytes =
+            ((request.max_topics + request.max_clients) * ROW_BYTES).min(budget.limit(Memory::RequestProcessing));
+        let _reservation =
+            wait_for_memory(broker, &context.client, budget.empty_reservation(Memory::RequestProcessing), bytes)
+                .await?;
+        let report = report(broker, context, request).await;
+        YieldBudget::new(broker.io())
+            .spend((report.topics.len() + report.clients.len()) * ROW_BYTES / BYTES_PER_COST)
+            .await;
+        body = serde_json::to_vec(&report).expect("the report is serializable as JSON");
+    }
+    let (error_code, error_message) = error_fields(&request);
+    context.respond(&CorelogNodeStatsResponse { error_code, error_message, body: body.into() })
+}
+
+fn parse(body: &[u8]) -> Result<NodeStatsRequest, ApiError> {
+    let NodeStatsRequest { max_topics, max_clients } = json_body::decode::<_, MAX_BODY_BYTES>(body)?;
+    Ok(NodeStatsRequest { max_topics: max_topics.min(MAX_REPORT_ROWS), max_clients: max_clients.min(MAX_REPORT_ROWS) })
+}
+
+async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsRequest) -> NodeStats {
+    let (io, node, shared) = (broker.io(), &broker.config.node, &broker.config.shared);
+    let query = shared.queries.open(node.serving_cores(), request.max_clients);
+    let (asked_at, is_answered) = (io.now(), || query.lock().missing.is_empty());
+    broker.core.signal_serving_cores();
+    while !is_answered() && io.now().since(asked_at) < CORE_TIMEOUT {
+        io.sleep(POLL_INTERVAL).await;
+    }
+    let (clients, omitted_clients) = query.lock().clients.take();
+    let unresponsive_cores = query.lock().missing.iter().copied().collect();
+    let (cores, dir_bytes) = (shared.core_stats(), shared.topics.with(io, |table| table.dir_bytes()).await);
+    let mut report = NodeStats {
+        node_id: node.node_id,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        start_time_ms: shared.start_time_ms.get().copied().unwrap_or(0),
+        clock_ms: asked_at.0 / 1_000_000,
+        cores: core_reports(&cores, &shared.cpus, node.shards),
+        dirs: dir_reports(&cores, &node.data_dirs, &dir_bytes),
+        produce_latency: latencies(cores.iter().map(|core| &core.requests.produce)),
+        fetch_latency: latencies(cores.iter().map(|core| &core.requests.fetch)),
+        other_latency: latencies(cores.iter().map(|core| &core.requests.other)),
+        clients: clients.into_iter().map(|(_, client)| client).collect(),
+        omitted_clients,
+        unresponsive_cores,
+        // A shard with stale metadata is unready too, which is no fault of its disks.
+        rejects_writes: !broker.core.has_stale_metadata() && cores.iter().any(|core| core.is_unready.get() != 0),
+        ..NodeStats::default()
+    };
+    (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;
+    report
+}
+
+/// Returns the `max` visible topics with the most recent traffic, and the number of further visible topics.
+async fn busiest_topics(broker: &Broker, context: &RequestContext, max: usize) -> (Vec<TopicReport>, usize) {
+    let (io, image) = (broker.io(), broker.image());
+    let (mut ranking, mut after, yield_budget) = (Ranking::new(max), None, YieldBudget::new(io));
+    loop {
+        let page = broker.config.shared.topics.with(io, |table| table.page(after, TOPICS_PER_STEP, io.now())).await;
+        let Some((last, ..)) = page.last() else { break };
+        after = Some(*last);
+        for (id, rate, size_bytes, traffic) in page {
+            yield_budget.spend(2).await;
+            if let Some(topic) = image.topics.get(&id)
+                && allows(broker, context, Operation::Describe, Resource::Topic(&topic.name))
+            {
+                ranking.add(rate, (&topic.name, size_bytes, traffic));
+            }
+        }
+    }
+    let (busiest, omitted) = ranking.take();
+    let topics = busiest.into_iter().map(|(_, (name, size_bytes, traffic))| TopicReport {
+        name: name.clone(),
+        size_bytes,
+        traffic,
+    });
+    (topics.collect(), omitted)
+}

@@ -1,0 +1,132 @@
+//! Handlers for share group membership (KIP-932): ShareGroupHeartbeat and ShareGroupDescribe.
+//!
+//! Share groups require `share.version` 1 or higher. A heartbeat may discover partitions that have no share state yet.
+//! They are initialized in the background and assigned by a later heartbeat.
+
+use std::rc::Rc;
+
+use engine::coordinator::CoordinatorKind;
+use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine::coordinator::group::{GroupReply, GroupRequest};
+use engine::coordinator::ids::check_group_id;
+use engine::io::Class;
+use engine::node;
+use engine::protocol::messages::share_group_describe::{
+    DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+};
+use engine::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+use engine::protocol::{ErrorCode, IntoStatic, Str};
+
+use super::groups::{client, describe_each_group};
+use crate::broker::Broker;
+use crate::handlers::access::{allows, authorize, authorized_operations};
+use crate::handlers::changes;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::authorizer::{Operation, Resource};
+
+/// Checks that share groups are enabled, that the client may read `group`, and that the group id is not too long.
+pub(super) fn admit(broker: &Broker, context: &RequestContext, group: &str) -> Result<(), ErrorCode> {
+    if !node::share_groups::are_enabled(&broker.core) {
+        return Err(ErrorCode::UnsupportedVersion);
+    }
+    authorize(broker, context, Operation::Read, Resource::Group(group))?;
+    check_group_id(group)
+}
+
+/// Handles ShareGroupHeartbeat, with which a member joins, stays in or leaves a share group.
+///
+/// # Errors
+/// If the request is malformed or the node is shutting down.
+pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request = context.decode::<ShareGroupHeartbeatRequest<'_>>()?.into_static();
+    let reject = |error: ErrorCode| {
+        context.respond(&ShareGroupHeartbeatResponse { error_code: error.code(), ..Default::default() })
+    };
+    let group = request.group_id.to_string();
+    if let Err(error) = admit(broker, context, &group) {
+        return reject(error);
+    }
+    let may_see = |name: &Str<'_>| authorize(broker, context, Operation::Describe, Resource::Topic(name));
+    if let Some(error) = request.subscribed_topic_names.iter().flatten().map(may_see).find_map(Result::err) {
+        return reject(error);
+    }
+    // Any member will need the share state topic, so create it now.
+    let admit_again = || admit(broker, context, &group);
+    if let Err(error) = changes::ensure_internal_topic(broker, context, CoordinatorKind::Share, admit_again).await? {
+        return reject(error);
+    }
+    let group_request = ShareGroupRequest::Heartbeat { request, client: client(context) };
+    match node::share_groups::call(&broker.core, &group, group_request).await? {
+        Ok(ShareGroupReply::Heartbeat(response, initialization)) => {
+            if let Some(initialization) = initialization {
+                let task_broker = broker.clone();
+                broker.io().spawn(Class::Foreground, async move {
+                    if node::share_groups::initialize(&task_broker.core, &group, &initialization).await.is_err() {
+                        tracing::debug!(
+                            group,
+                            "shutdown interrupted the initialization of share partitions; the initialization is \
+                             retried after the restart"
+                        );
+                    }
+                });
+            }
+            context.respond(&response)
+        }
+        Ok(other) => unreachable!("unexpected coordinator reply to a share group heartbeat: {other:?}"),
+        Err(error) => reject(error),
+    }
+}
+
+/// Handles ShareGroupDescribe: returns the state and members of each share group.
+///
+/// # Errors
+/// If the request is malformed or the node is shutting down.
+pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ShareGroupDescribeRequest<'_> = context.decode()?;
+    let unknown =
+        |id: &str, error_code| DescribedGroup { error_code, group_id: id.to_owned().into(), ..Default::default() };
+    if !node::share_groups::are_enabled(&broker.core) {
+        let groups = request.group_ids.iter().map(|id| unknown(id, ErrorCode::UnsupportedVersion.code())).collect();
+        return context.respond(&ShareGroupDescribeResponse { groups, ..Default::default() });
+    }
+    let finish = |group: &mut DescribedGroup<'static>| {
+        if group.error_code != 0 {
+            return;
+        }
+        if request.include_authorized_operations {
+            group.authorized_operations = authorized_operations(broker, context, Resource::Group(&group.group_id));
+        }
+        hide_topics(broker, context, group);
+    };
+    let groups = describe_each_group(
+        broker,
+        context,
+        request.group_ids.iter().map(|id| &**id),
+        |ids| GroupRequest::Share(ShareGroupRequest::Describe(ids)),
+        |reply| match reply {
+            GroupReply::Share(ShareGroupReply::Describe(groups)) => Some(groups),
+            _ => None,
+        },
+        unknown,
+        finish,
+    )
+    .await?;
+    context.respond(&ShareGroupDescribeResponse { groups, ..Default::default() })
+}
+
+/// Replaces a group's description with TOPIC_AUTHORIZATION_FAILED if its assignments include a topic that the client
+/// may not describe.
+fn hide_topics(broker: &Broker, context: &RequestContext, group: &mut DescribedGroup<'static>) {
+    let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
+    let mut topics = group.members.iter().flat_map(|member| &member.assignment.topic_partitions);
+    if !topics.all(|topic| may_see(&topic.topic_name)) {
+        *group = DescribedGroup {
+            group_id: group.group_id.clone(),
+            error_code: ErrorCode::TopicAuthorizationFailed.code(),
+            error_message: Some(
+                "The group has described topic(s) that the client is not authorized to describe.".into(),
+            ),
+            ..Default::default()
+        };
+    }
+}

@@ -1,0 +1,276 @@
+//! The handler of CorelogSummary, which serves the pages of the console. `stats::summary` has its bodies.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine::io::YieldBudget;
+use engine::metadata::image::{MetadataImage, Topic};
+use engine::metadata::is_internal;
+use engine::protocol::ApiError;
+use engine::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
+use serde::Serialize;
+
+use super::cluster::authorize_cluster;
+use super::{error_fields, json_body, response_permit};
+use crate::broker::Broker;
+use crate::handlers::access::{allows, authorize, is_subject_to_acls};
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::authorizer::{Operation, Resource};
+use crate::stats::ranking::Ranking;
+use crate::stats::summary::{
+    CachedTotals, Event, LagOrder, LaggingGroup, MAX_ROWS, NodeUsage, PartitionCounts, SummaryRequest, TopicPage,
+    TopicQuery, TopicRow, TopicUsage, Totals,
+};
+
+/// The longest request body that is parsed. It fits [`MAX_ROWS`] topic names, or one group id.
+const MAX_BODY_BYTES: usize = 200 << 10;
+/// The partitions that are scanned between two checks of the time slice, and their cost.
+const PARTITIONS_PER_STEP: usize = 256;
+const PARTITIONS_PER_COST: usize = 16;
+/// The most bytes of group ids in a response.
+const MAX_GROUP_ID_BYTES: usize = 128 << 10;
+
+/// Handles CorelogSummary.
+///
+/// # Errors
+/// If the request is malformed.
+pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CorelogSummaryRequest<'_> = context.decode()?;
+    let result = match json_body::decode::<_, MAX_BODY_BYTES>(&request.body) {
+        Ok(request) => {
+            Summarizer { broker, context, yield_budget: YieldBudget::new(broker.io()) }.respond(request).await
+        }
+        Err(error) => Err(error),
+    };
+    let (error_code, error_message) = error_fields(&result);
+    let body = result.as_deref().unwrap_or_default().into();
+    context.respond(&CorelogSummaryResponse { error_code, error_message, body })
+}
+
+fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("the response is serializable as JSON")
+}
+
+struct Summarizer<'a> {
+    broker: &'a Broker,
+    context: &'a RequestContext,
+    yield_budget: YieldBudget,
+}
+
+impl Summarizer<'_> {
+    async fn respond(&self, request: SummaryRequest) -> Result<Vec<u8>, ApiError> {
+        use SummaryRequest as R;
+        let (broker, io, shared) = (self.broker, self.broker.io(), &self.broker.config.shared);
+        match &request {
+            R::Totals | R::Topics(_) | R::AddingReplicas(_) | R::LaggingGroups { .. } => {}
+            R::LagHistory(group) => self.authorize(Resource::Group(group))?,
+            R::TopicUsage(_) | R::RemoteBytes(_) | R::Usage { .. } | R::Traffic { .. } | R::Events { .. } => {
+                authorize_cluster(broker, self.context, Operation::Describe)?;
+            }
+        }
+        Ok(match request {
+            R::Totals => json(&self.totals().await),
+            R::Topics(query) => {
+                let _permit = response_permit(broker).await;
+                json(&self.topics(query).await)
+            }
+            R::TopicUsage(names) => json(&self.topic_usage(&names).await),
+            R::AddingReplicas(names) => {
+                let _permit = response_permit(broker).await;
+                json(&self.adding_replicas(&names).await)
+            }
+            R::RemoteBytes(name) => {
+                self.authorize(Resource::Topic(&name))?;
+                let _permit = response_permit(broker).await;
+                json(&self.remote_bytes(&name).await)
+            }
+            R::Usage { with_cores } => {
+                let mut usage = NodeUsage::clone(&*shared.traffic_history.with(io, |it| it.usage.clone()).await);
+                usage.cores.retain(|_| with_cores);
+                // A shard with stale metadata is unready too, which is no fault of its disks.
+                usage.rejects_writes &= !broker.core.has_stale_metadata();
+                json(&usage)
+            }
+            R::Traffic { window_s } => {
+                let (now_ms, window_ms) = (io.wall_clock_ms(), i64::from(window_s) * 1000);
+                json(&shared.traffic_history.with(io, |it| it.window(now_ms, window_ms)).await)
+            }
+            R::LaggingGroups { order, limit } => json(&self.lagging_groups(order, limit.min(MAX_ROWS)).await),
+            R::LagHistory(group) => {
+                json(&shared.lag_history.with(io, |it| it.of_group(&group, |topic| self.sees_topic(topic))).await)
+            }
+            R::Events { after_ms } => json(&self.events(after_ms).await),
+        })
+    }
+
+    fn authorize(&self, resource: Resource<'_>) -> Result<(), ApiError> {
+        authorize(self.broker, self.context, Operation::Describe, resource)
+            .map_err(|error| ApiError { error, message: None })
+    }
+
+    fn sees(&self, resource: Resource<'_>) -> bool {
+        allows(self.broker, self.context, Operation::Describe, resource)
+    }
+
+    fn sees_topic(&self, name: &str) -> bool {
+        self.sees(Resource::Topic(name))
+    }
+
+    /// Adds the partitions of `topic` to `counts`.
+    async fn count(&self, image: &MetadataImage, topic: &Topic, counts: &mut PartitionCounts) {
+        let min_isr = image.min_insync_replicas(topic);
+        for states in topic.partitions.chunks(PARTITIONS_PER_STEP) {
+            self.yield_budget.spend(1 + states.len() / PARTITIONS_PER_COST).await;
+            for state in states {
+                counts.partitions += 1;
+                counts.leaderless += usize::from(image.is_fenced(state.leader));
+                counts.under_replicated += usize::from(state.is_under_replicated());
+                counts.under_min_isr += usize::from(state.isr.len() < state.effective_min_isr(min_isr));
+            }
+        }
+    }
+
+    async fn totals(&self) -> Totals {
+        let (image, client) = (self.broker.image(), &self.context.client);
+        let subject = is_subject_to_acls(self.broker, self.context)
+            .then(|| (client.principal().to_string(), client.host.clone()));
+        if let Some(cached) = &*self.broker.totals.borrow()
+            && (cached.metadata_offset, &cached.subject) == (image.offset, &subject)
+        {
+            return cached.totals.clone();
+        }
+        let (may_describe_cluster, has_authorizer) = (self.sees(Resource::Cluster), self.broker.authorizer.is_some());
+        let mut totals = Totals { may_describe_cluster, has_authorizer, ..Totals::default() };
+        for topic in image.topics.values() {
+            self.yield_budget.spend(1).await;
+            if !self.sees_topic(&topic.name) {
+                continue;
+            }
+            totals.topics += usize::from(!is_internal(&topic.name));
+            self.count(&image, topic, &mut totals.counts).await;
+            for states in topic.partitions.chunks(PARTITIONS_PER_STEP) {
+                self.yield_budget.spend(states.len() / PARTITIONS_PER_COST).await;
+                for (state, id) in states.iter().flat_map(|state| state.replicas.iter().map(move |id| (state, *id))) {
+                    let node = totals.nodes.entry(id).or_default();
+                    node.replicas += 1;
+                    node.leaders += usize::from(state.leader == id && !image.is_fenced(id));
+                }
+            }
+        }
+        for id in image.brokers.keys().filter(|id| totals.may_describe_cluster && image.operations.is_drained(**id)) {
+            totals.nodes.entry(*id).or_default().is_drained = true;
+        }
+        // The ACLs may have changed during the scan. The entry then has an old offset, and is never used.
+        self.broker.totals.replace(Some(CachedTotals {
+            metadata_offset: image.offset,
+            subject,
+            totals: totals.clone(),
+        }));
+        totals
+    }
+
+    async fn topics(&self, query: TopicQuery) -> TopicPage {
+        let (image, contains) = (self.broker.image(), query.contains.to_ascii_lowercase());
+        let mut page = TopicPage { may_describe_cluster: self.sees(Resource::Cluster), ..TopicPage::default() };
+        for name in image.names.keys() {
+            self.yield_budget.spend(1).await;
+            let is_named =
+                contains.is_empty() || contains.len() <= name.len() && name.to_ascii_lowercase().contains(&contains);
+            if !is_named || is_internal(name) && !query.with_internal || !self.sees_topic(name) {
+                continue;
+            }
+            let is_listed = *name > query.after && page.topics.len() < query.limit.min(MAX_ROWS);
+            if is_listed || query.only_unhealthy {
+                let Some(topic) = image.topic(name) else { continue };
+                let mut counts = PartitionCounts::default();
+                self.count(&image, topic, &mut counts).await;
+                if query.only_unhealthy && counts.is_healthy() {
+                    continue;
+                }
+                if is_listed {
+                    let replicas = topic.partitions.iter().map(|it| it.replication_factor()).min().unwrap_or(0);
+                    let (name, is_internal) = (name.clone(), is_internal(name));
+                    page.topics.push(TopicRow { name, is_internal, replicas, counts, usage: None });
+                }
+            }
+            page.total += 1;
+            page.has_more |= !is_listed && *name > query.after;
+        }
+        page
+    }
+
+    async fn topic_usage<'n>(&self, names: &'n [String]) -> BTreeMap<&'n str, TopicUsage> {
+        let (image, io, mut usages) = (self.broker.image(), self.broker.io(), BTreeMap::new());
+        for name in names.iter().take(MAX_ROWS) {
+            self.yield_budget.spend(2).await;
+            let Some(topic) = image.topic(name).filter(|_| self.sees_topic(name)) else { continue };
+            let usage = self.broker.config.shared.topics.with(io, |table| table.usage(topic.id, io.now())).await;
+            usages.extend(usage.map(|usage| (name.as_str(), usage)));
+        }
+        usages
+    }
+
+    async fn adding_replicas<'n>(&self, names: &'n [String]) -> BTreeMap<&'n str, BTreeMap<i32, Vec<i32>>> {
+        let image = self.broker.image();
+        let mut adding = BTreeMap::new();
+        for name in names.iter().take(MAX_ROWS) {
+            let Some(topic) = image.topic(name).filter(|_| self.sees_topic(name)) else { continue };
+            self.yield_budget.spend(2 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+            let moving = (0..).zip(&topic.partitions).filter(|(_, state)| !state.adding.is_empty());
+            adding.insert(name.as_str(), moving.map(|(index, state)| (index, state.adding.clone())).collect());
+        }
+        adding
+    }
+
+    async fn remote_bytes(&self, name: &str) -> BTreeMap<i32, u64> {
+        let (image, mut sizes) = (self.broker.image(), BTreeMap::new());
+        let Some(topic) = image.topic(name) else { return sizes };
+        for partition in image.remote.partitions_of(topic.id) {
+            self.yield_budget.spend(1).await;
+            sizes.insert(partition, image.remote.pointer(topic.id, partition).bytes);
+        }
+        sizes
+    }
+
+    async fn lagging_groups(&self, order: LagOrder, limit: usize) -> Vec<LaggingGroup> {
+        let samples = Vec::from_iter(self.broker.config.shared.core_stats().iter().map(|core| core.groups.load()));
+        let mut ranking = Ranking::new(limit);
+        for group in samples.iter().flat_map(|it| it.iter()) {
+            self.yield_budget.spend(1 + group.topics.len() / 2).await;
+            let visible = group.topics.iter().filter(|it| it.records > 0 && self.sees_topic(&it.topic));
+            let (lag, age_ms) =
+                visible.fold((0u64, 0), |(lag, age), it| (lag.saturating_add(it.records), it.age_ms.max(age)));
+            if lag > 0 && self.sees(Resource::Group(&group.id)) {
+                ranking.add(order.measure(lag, age_ms) as f64, (group, lag, age_ms));
+            }
+        }
+        let mut bytes = 0;
+        let worst = ranking.take().0.into_iter().take_while(|(_, (group, ..))| {
+            bytes += group.id.len();
+            bytes <= MAX_GROUP_ID_BYTES
+        });
+        let row = worst.map(|(_, (group, lag, age_ms))| LaggingGroup {
+            name: group.id.to_string(),
+            state: group.state.to_owned(),
+            members: group.members,
+            lag,
+            age_ms,
+        });
+        row.collect()
+    }
+
+    async fn events(&self, after_ms: i64) -> Vec<Event> {
+        let mut events = Vec::new();
+        for event in self.broker.config.shared.core_stats().iter().flat_map(|core| core.events.after(after_ms)) {
+            self.yield_budget.spend(1 + event.topics.len()).await;
+            if event.topics.iter().all(|topic| self.sees_topic(topic)) {
+                events.push(Event {
+                    time_ms: event.time_ms,
+                    is_warning: event.is_warning,
+                    message: event.message.clone(),
+                });
+            }
+        }
+        events
+    }
+}

@@ -1,0 +1,56 @@
+//! The Kafka protocol layer of Corelog: everything between a client's socket and the engine's shards.
+//!
+//! Every record and every Kafka request passes through this crate. It accepts connections, authenticates clients,
+//! applies ACLs, quotas and memory limits, and has a handler for each API.
+//!
+//! The crate must not know the command line, configuration files, HTTP or an async runtime other than the engine's. Its
+//! cores do all I/O through the engine's `Io`, so the simulation runs the same code as the binary. Only the threads of
+//! [`logging`], [`metrics`] and [`run::sampler`], and the loading of keys in [`security`], use the system directly.
+//!
+//! Start from these:
+//! - [`run::run_core`] runs one core of a node, given a [`broker::BrokerConfig`].
+//! - [`broker::Broker`] is the state that the connections and handlers of one core share.
+//! - [`request::RequestContext`] is one request, as a handler sees it.
+//!
+//! A request passes through [`listener`], [`connection`] and [`dispatch`] to one of the [`handlers`]. The table in
+//! [`apis`] selects the handler.
+
+/// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
+/// without the `planted` feature.
+#[cfg(feature = "planted")]
+macro_rules! planted {
+    ($bug:ident) => {
+        engine::planted::is(engine::planted::Bug::$bug)
+    };
+}
+#[cfg(not(feature = "planted"))]
+macro_rules! planted {
+    ($bug:ident) => {
+        false
+    };
+}
+
+pub mod addresses;
+pub mod allocator;
+pub mod apis;
+pub mod broker;
+pub mod client;
+pub mod connection;
+pub mod dispatch;
+pub mod handlers;
+pub mod health;
+pub mod http_memory;
+pub mod large_requests;
+mod limit_monitor;
+pub mod limits;
+pub mod listener;
+pub mod logging;
+pub mod metrics;
+pub mod quota;
+mod reload;
+pub mod request;
+pub mod response_memory;
+pub mod run;
+pub mod security;
+pub mod stats;
+pub mod working_memory;

@@ -1,0 +1,57 @@
+//! The identity with which the HTTP API opens a connection to a broker.
+//!
+//! The API authenticates its caller, and then names the caller in the first message of each connection. The broker
+//! treats the connection as if that user had logged in from that address on that listener. The message and its reply are
+//! JSON after a length of four bytes. The Kafka protocol follows.
+//!
+//! Invariant: a broker reads this message only from its own process and from authenticated nodes of its cluster.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// The largest message, without its length. It fits the subject of any certificate that a listener accepts.
+pub const MAX_MESSAGE_BYTES: usize = 32 << 10;
+
+/// A client of the HTTP API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller {
+    /// The user name without `User:`, or `None` if the client has not authenticated.
+    pub user: Option<String>,
+    /// The address of the client.
+    pub peer: SocketAddr,
+    /// The name of the listener whose settings have admitted the client.
+    pub listener: String,
+}
+
+/// The broker's reply to a [`Caller`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Admission {
+    /// The connection has the caller's identity.
+    Admitted,
+    /// The broker would not admit this client on its own listener, for this reason.
+    Denied(String),
+    /// The broker cannot take a connection now, for this reason.
+    Unavailable(String),
+}
+
+/// Encodes a [`Caller`] or an [`Admission`] with its length.
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    let body = serde_json::to_vec(message).expect("the message is serializable as JSON");
+    [&(body.len() as u32).to_be_bytes()[..], &body].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_the_messages_are_pinned() {
+        let caller = Caller { user: Some("ada".into()), peer: ([10, 0, 0, 1], 7).into(), listener: "SSL".into() };
+        assert_eq!(encode(&caller), b"\0\0\0\x33{\"user\":\"ada\",\"peer\":\"10.0.0.1:7\",\"listener\":\"SSL\"}");
+        assert_eq!(encode(&Admission::Admitted), b"\0\0\0\x0a\"admitted\"");
+        assert_eq!(encode(&Admission::Denied("x".into())), b"\0\0\0\x0e{\"denied\":\"x\"}");
+        assert_eq!(encode(&Admission::Unavailable("x".into())), b"\0\0\0\x13{\"unavailable\":\"x\"}");
+    }
+}

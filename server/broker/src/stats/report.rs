@@ -1,0 +1,233 @@
+//! The JSON bodies of CorelogNodeStats (API key 2003), which reports the statistics of one broker.
+//!
+//! Counters are totals since the broker started, or since the connection opened. A client derives rates from two
+//! reports. Unknown fields are ignored and missing ones get their defaults, so releases can be mixed.
+
+use std::ops::AddAssign;
+
+use serde::{Deserialize, Serialize};
+
+/// The most topics, and the most connections, that one report lists.
+pub const MAX_REPORT_ROWS: usize = 5_000;
+
+/// The request body.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatsRequest {
+    /// The number of topics to list. Values above [`MAX_REPORT_ROWS`] are lowered.
+    pub max_topics: usize,
+    /// The number of connections to list. Values above [`MAX_REPORT_ROWS`] are lowered.
+    pub max_clients: usize,
+}
+
+/// The response body.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStats {
+    /// The broker's id.
+    pub node_id: i32,
+    /// The release of Corelog.
+    pub version: String,
+    /// The Unix time in milliseconds at which the broker began to serve. A change means that the counters were reset.
+    pub start_time_ms: i64,
+    /// The time of the report on the broker's monotonic clock, in milliseconds.
+    pub clock_ms: u64,
+    /// The shards in order, then the metadata core.
+    pub cores: Vec<CoreReport>,
+    /// The data directories in the configured order, then any separate journal directories.
+    pub dirs: Vec<DirReport>,
+    /// The topics with a replica on this broker that the caller may describe, highest recent traffic first.
+    pub topics: Vec<TopicReport>,
+    /// The number of further such topics.
+    pub omitted_topics: usize,
+    /// The latency of Produce requests.
+    pub produce_latency: Latencies,
+    /// The latency of Fetch and ShareFetch requests, including the wait for new records.
+    pub fetch_latency: Latencies,
+    /// The latency of all other requests.
+    pub other_latency: Latencies,
+    /// The authenticated client connections, highest recent traffic first.
+    pub clients: Vec<ClientReport>,
+    /// The number of further connections.
+    pub omitted_clients: usize,
+    /// The cores that did not answer in time. Their connections are missing.
+    pub unresponsive_cores: Vec<usize>,
+    /// True if a shard rejects all produce requests, because its disks are full or failing.
+    pub rejects_writes: bool,
+}
+
+/// The statistics of one core.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CoreReport {
+    /// The index of the core.
+    pub core: usize,
+    /// The CPU to which the core is pinned.
+    pub cpu: Option<usize>,
+    /// False for the metadata core.
+    pub is_shard: bool,
+    /// The core's CPU time without busy-polling, in microseconds.
+    pub busy_us: u64,
+    /// When `busy_us` was measured, in microseconds on the broker's monotonic clock.
+    pub measured_at_us: u64,
+    /// An upper limit for the longest step of a task in the last minute, in microseconds.
+    pub longest_task_us: u64,
+    /// The replicas that the core owns.
+    pub partitions: u64,
+    /// The open client connections.
+    pub connections: u64,
+    /// The requests received from clients.
+    pub requests: u64,
+    /// The size of those requests.
+    pub request_bytes: u64,
+    /// The size of their responses.
+    pub response_bytes: u64,
+    /// The produced batches and shard requests that stayed on this core.
+    pub routed_locally: u64,
+    /// The produced batches and shard requests that went to another core.
+    pub routed_remotely: u64,
+}
+
+/// The statistics of one data or journal directory.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DirReport {
+    /// The path as configured.
+    pub path: String,
+    /// The size of the filesystem. `None` for a journal directory, or if the measurement failed.
+    pub capacity_bytes: Option<u64>,
+    /// The space that is available to the broker. `None` if `capacity_bytes` is.
+    pub free_bytes: Option<u64>,
+    /// The record bytes of the replicas in this directory. `None` for a journal directory.
+    pub used_bytes: Option<u64>,
+    /// The time to write and flush the journals in this directory. `None` if it has no journal.
+    pub flush_latency: Option<Latencies>,
+}
+
+/// The statistics of one topic on one broker.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TopicReport {
+    /// The topic name.
+    pub name: String,
+    /// The record bytes of the broker's replicas, without the remote tier.
+    pub size_bytes: u64,
+    /// The traffic of clients. Replication does not count.
+    pub traffic: Traffic,
+}
+
+/// The traffic of clients to a topic. Bytes are those of the stored batches, so they are compressed if the batches are.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traffic {
+    /// The records appended by producers. Retries that were recognized do not count.
+    pub records_in: u64,
+    /// The size of the batches of those records.
+    pub bytes_in: u64,
+    /// The records sent to consumers.
+    pub records_out: u64,
+    /// The size of the batches sent to consumers.
+    pub bytes_out: u64,
+    /// The produced batches that got an error.
+    pub produce_errors: u64,
+    /// The partitions of fetch responses that had an error.
+    pub fetch_errors: u64,
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, more: Traffic) {
+        self.records_in += more.records_in;
+        self.bytes_in += more.bytes_in;
+        self.records_out += more.records_out;
+        self.bytes_out += more.bytes_out;
+        self.produce_errors += more.produce_errors;
+        self.fetch_errors += more.fetch_errors;
+    }
+}
+
+/// One client connection. The client chooses its id and its software name, so treat them as untrusted.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ClientReport {
+    /// The core that serves the connection.
+    pub core: usize,
+    /// Identifies the connection within its core.
+    pub connection_id: u64,
+    /// `User:name`.
+    pub principal: String,
+    /// The client's IP address and port.
+    pub address: String,
+    /// The client id of the first request, possibly truncated.
+    pub client_id: String,
+    /// The name of the client library (KIP-511). Empty if the client has sent none.
+    pub software_name: String,
+    /// The version of the client library.
+    pub software_version: String,
+    /// The listener that accepted the connection.
+    pub listener: String,
+    /// The time since the connection was opened, in milliseconds.
+    pub age_ms: u64,
+    /// The requests received.
+    pub requests: u64,
+    /// The size of the requests.
+    pub request_bytes: u64,
+    /// The size of the responses.
+    pub response_bytes: u64,
+    /// The time for which quotas have stopped the connection from being read, in milliseconds.
+    pub throttled_ms: u64,
+}
+
+/// A histogram of durations.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Latencies {
+    /// The upper bound of each bucket in microseconds, ascending.
+    pub bounds_us: Vec<u64>,
+    /// The samples in each bucket, not cumulative. One more entry at the end counts the longer samples.
+    pub counts: Vec<u64>,
+    /// The sum of all samples in microseconds.
+    pub sum_us: u64,
+}
+
+impl Latencies {
+    /// Returns the samples that were added after `earlier`, which must come from the same histogram.
+    pub fn since(&self, earlier: &Latencies) -> Latencies {
+        let counts = self.counts.iter().zip(&earlier.counts).map(|(now, then)| now.saturating_sub(*then)).collect();
+        Latencies { bounds_us: self.bounds_us.clone(), counts, sum_us: self.sum_us.saturating_sub(earlier.sum_us) }
+    }
+
+    /// Returns the upper bound of the bucket that holds the quantile `share` (0 to 1), in microseconds, or `None`
+    /// without samples. Samples beyond the last bound count as that bound.
+    pub fn quantile_us(&self, share: f64) -> Option<u64> {
+        let (rank, mut seen) = ((self.counts.iter().sum::<u64>() as f64 * share).ceil().max(1.0) as u64, 0);
+        let bucket = self.counts.iter().position(|count| {
+            seen += count;
+            seen >= rank
+        })?;
+        self.bounds_us.get(bucket).or(self.bounds_us.last()).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_cover_only_the_new_samples() {
+        let latencies = |counts: [u64; 3]| Latencies { bounds_us: vec![10, 20], counts: counts.into(), sum_us: 0 };
+        let (earlier, now) = (latencies([1000, 0, 0]), latencies([1001, 98, 1]));
+        assert_eq!(now.quantile_us(0.5), Some(10));
+        assert_eq!([0.01, 0.5, 1.0].map(|share| now.since(&earlier).quantile_us(share)), [10, 20, 20].map(Some));
+        assert_eq!(now.since(&now).quantile_us(0.99), None);
+    }
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default()
+            .with::<NodeStatsRequest>("the request")
+            .with::<NodeStats>("the response")
+            .check("api-node-stats");
+    }
+}

@@ -1,0 +1,361 @@
+//! The JSON bodies of CorelogSummary (API key 2005).
+//!
+//! Kafka's APIs describe every partition, which is too much for a page that refreshes every few seconds. This API
+//! returns counts, single pages and recent history instead. The size of a response does not depend on the number of
+//! partitions in the cluster, and a response covers only the topics and groups that the client may describe.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::report::Latencies;
+
+/// The most topics or groups in a request or a response.
+pub const MAX_ROWS: usize = 500;
+
+/// The request body. Each variant names the type of its response.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SummaryRequest {
+    /// [`Totals`].
+    Totals,
+    /// [`TopicPage`].
+    Topics(TopicQuery),
+    /// [`TopicUsage`] by name, for those of the named topics that have a replica here. Needs Describe on the cluster.
+    TopicUsage(Vec<String>),
+    /// The bytes in the remote tier by partition index, if there are any. Needs Describe on the cluster.
+    RemoteBytes(String),
+    /// The replicas that reassignments are adding to the named topics, by topic and partition index.
+    AddingReplicas(Vec<String>),
+    /// [`NodeUsage`]. Needs Describe on the cluster.
+    Usage {
+        /// True to include the load of each core.
+        with_cores: bool,
+    },
+    /// The [`TrafficPoint`]s of this many seconds. Needs Describe on the cluster.
+    Traffic {
+        /// The length of the window, which ends now.
+        window_s: u32,
+    },
+    /// The [`LaggingGroup`]s that this broker coordinates, worst first.
+    LaggingGroups {
+        /// The measure of the lag.
+        order: LagOrder,
+        /// The most groups in the response.
+        limit: usize,
+    },
+    /// The [`LagPoint`]s of a group that this broker coordinates.
+    LagHistory(String),
+    /// The [`Event`]s after this time, oldest first. Needs Describe on the cluster.
+    Events {
+        /// In milliseconds since the Unix epoch.
+        after_ms: i64,
+    },
+}
+
+/// Counts of partitions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct PartitionCounts {
+    /// All partitions.
+    pub partitions: usize,
+    /// The partitions without a leader.
+    pub leaderless: usize,
+    /// The partitions with a replica outside the ISR, other than one that is being added.
+    pub under_replicated: usize,
+    /// The partitions whose ISR is too small to commit records.
+    pub under_min_isr: usize,
+}
+
+impl PartitionCounts {
+    /// Returns true if every partition has a leader and all its replicas in sync.
+    pub fn is_healthy(&self) -> bool {
+        self.leaderless + self.under_replicated + self.under_min_isr == 0
+    }
+}
+
+/// The counts of the topics and partitions that the client may describe.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Totals {
+    /// The number of topics.
+    pub topics: usize,
+    /// The partitions of those topics.
+    pub counts: PartitionCounts,
+    /// By broker id.
+    pub nodes: BTreeMap<i32, NodeTotals>,
+    /// True if the client has Describe on the cluster.
+    pub may_describe_cluster: bool,
+    /// True if the broker enforces ACLs.
+    pub has_authorizer: bool,
+}
+
+/// The part of the [`Totals`] that one broker has.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct NodeTotals {
+    /// The partitions that the broker leads.
+    pub leaders: usize,
+    /// The replicas on the broker.
+    pub replicas: usize,
+    /// False if the client may not describe the cluster.
+    pub is_drained: bool,
+}
+
+/// The last [`Totals`] that a core has computed, and the conditions under which they hold.
+#[derive(Debug)]
+pub(crate) struct CachedTotals {
+    pub metadata_offset: i64,
+    /// The principal and the host of the client, if ACLs apply to it.
+    pub subject: Option<(String, String)>,
+    pub totals: Totals,
+}
+
+/// Selects one page of topics.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct TopicQuery {
+    /// The page starts with the first name that is greater.
+    pub after: String,
+    /// Text that the names must contain, in either case.
+    pub contains: String,
+    /// True to list only the topics with a leaderless or under-replicated partition.
+    pub only_unhealthy: bool,
+    /// True to list the internal topics too.
+    pub with_internal: bool,
+    /// The most topics on the page.
+    pub limit: usize,
+}
+
+/// The response to a [`TopicQuery`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct TopicPage {
+    /// Sorted by name.
+    pub topics: Vec<TopicRow>,
+    /// True if a further page follows.
+    pub has_more: bool,
+    /// The number of topics on all pages.
+    pub total: usize,
+    /// True if the client has Describe on the cluster.
+    pub may_describe_cluster: bool,
+}
+
+/// A topic in a list.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct TopicRow {
+    /// The topic's name.
+    pub name: String,
+    /// True if a coordinator stores its state in the topic.
+    pub is_internal: bool,
+    /// The replication factor.
+    pub replicas: usize,
+    /// The topic's partitions.
+    pub counts: PartitionCounts,
+    /// Null without Describe on the cluster, or if no broker reports it.
+    pub usage: Option<TopicUsage>,
+}
+
+/// The size and the traffic of a topic.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct TopicUsage {
+    /// The size of all replicas on the brokers' disks.
+    pub disk_bytes: u64,
+    /// The recent traffic of producers and consumers together.
+    pub bytes_per_s: f64,
+}
+
+/// The load of a broker. Rates cover the last few seconds, and durations the last minute.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct NodeUsage {
+    /// The release of Corelog.
+    pub version: String,
+    /// When the broker started, in milliseconds since the Unix epoch.
+    pub start_time_ms: i64,
+    /// The traffic of the broker's clients.
+    pub rates: Rates,
+    /// The open client connections.
+    pub connections: u64,
+    /// The load of the busiest core, from 0 to 1.
+    pub max_busy_share: f64,
+    /// The cores that have stopped running their tasks.
+    pub stalled_cores: Vec<usize>,
+    /// True if a shard rejects all produce requests, because its disks are full or failing.
+    pub rejects_writes: bool,
+    /// The latency of Produce requests.
+    pub produce_latency: Latencies,
+    /// The time that Produce requests spend in each stage.
+    pub stages: Vec<StageTime>,
+    /// The data and journal directories.
+    pub dirs: Vec<DirUsage>,
+    /// The shards in order, then the metadata core. Empty in a list of nodes.
+    pub cores: Vec<CoreUsage>,
+}
+
+/// The traffic of clients per second. Replication does not count.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct Rates {
+    /// The size of Produce requests.
+    pub bytes_in_per_s: f64,
+    /// The size of Fetch and ShareFetch responses.
+    pub bytes_out_per_s: f64,
+    /// The produced records.
+    pub records_in_per_s: f64,
+    /// The fetched records.
+    pub records_out_per_s: f64,
+    /// The requests of all APIs.
+    pub requests_per_s: f64,
+}
+
+/// The load of one core.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct CoreUsage {
+    /// The core's index.
+    pub core: usize,
+    /// The CPU to which the core is pinned.
+    pub cpu: Option<usize>,
+    /// False for the metadata core.
+    pub is_shard: bool,
+    /// From 0 to 1, without busy-polling. Null if the core has not measured it recently.
+    pub busy_share: Option<f64>,
+    /// An upper limit for the longest step of a task in the last minute.
+    pub longest_task_us: u64,
+    /// The replicas that the core owns.
+    pub partitions: u64,
+    /// The open client connections.
+    pub connections: u64,
+    /// The requests of all APIs.
+    pub requests_per_s: f64,
+    /// The size of requests.
+    pub bytes_in_per_s: f64,
+    /// The size of responses.
+    pub bytes_out_per_s: f64,
+}
+
+/// The time that requests spend in one stage. Quantiles are the upper bounds of histogram buckets.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct StageTime {
+    /// `receive`, `queue`, `append`, `flush` or `respond`.
+    pub stage: String,
+    /// The number of measurements.
+    pub samples: u64,
+    /// The mean time. Null without samples.
+    pub mean_us: Option<u64>,
+    /// The median time. Null without samples.
+    pub p50_us: Option<u64>,
+    /// The 99th percentile of the time. Null without samples.
+    pub p99_us: Option<u64>,
+}
+
+/// A data or journal directory.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct DirUsage {
+    /// The directory's path on the broker.
+    pub path: String,
+    /// The size of the filesystem. Null for a journal directory, or if the measurement failed.
+    pub capacity_bytes: Option<u64>,
+    /// The free space of the filesystem. Null if the size is.
+    pub free_bytes: Option<u64>,
+    /// The record bytes of the replicas in this directory. Null for a journal directory.
+    pub used_bytes: Option<u64>,
+    /// The time to write and flush the journals in this directory. Null if there was no flush.
+    pub flush_p99_us: Option<u64>,
+}
+
+/// The traffic in the interval that begins at `time_ms`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct TrafficPoint {
+    /// In milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// The size of Produce requests.
+    pub bytes_in_per_s: u64,
+    /// The size of Fetch and ShareFetch responses.
+    pub bytes_out_per_s: u64,
+    /// The highest 99th percentile of the produce latency that a broker had in two seconds. Null without requests.
+    pub produce_p99_us: Option<u64>,
+}
+
+/// The measure by which lags are compared.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "descriptions would turn the enum of the OpenAPI document into a `oneOf`")]
+pub enum LagOrder {
+    #[default]
+    Records,
+    Age,
+}
+
+impl LagOrder {
+    /// Returns the measure of a lag of `records` records, the oldest of which has the age `age_ms`.
+    pub fn measure(self, records: u64, age_ms: u64) -> u64 {
+        match self {
+            LagOrder::Records => records,
+            LagOrder::Age => age_ms,
+        }
+    }
+}
+
+/// A group that was behind when its coordinator last measured it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct LaggingGroup {
+    /// The group's id.
+    pub name: String,
+    /// The group's state, such as `Stable`.
+    pub state: String,
+    /// The number of members.
+    pub members: usize,
+    /// In records.
+    pub lag: u64,
+    /// The age of the oldest unconsumed record.
+    pub age_ms: u64,
+}
+
+/// A group's lag at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct LagPoint {
+    /// In milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// In records.
+    pub lag: u64,
+    /// The age of the oldest unconsumed record.
+    pub age_ms: u64,
+}
+
+/// A change of the cluster, as the responding node has logged it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+pub struct Event {
+    /// In milliseconds since the Unix epoch. It increases with each event.
+    pub time_ms: i64,
+    /// True for a failure.
+    pub is_warning: bool,
+    /// The text of the log line.
+    pub message: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default()
+            .with::<SummaryRequest>("the requests")
+            .with::<Totals>("the response to totals")
+            .with::<TopicPage>("the response to topics")
+            .with::<BTreeMap<String, TopicUsage>>("the response to topic_usage")
+            .with::<NodeUsage>("the response to usage")
+            .with::<Vec<TrafficPoint>>("the response to traffic")
+            .with::<Vec<LaggingGroup>>("the response to lagging_groups")
+            .with::<Vec<LagPoint>>("the response to lag_history")
+            .with::<Vec<Event>>("the response to events")
+            .check("api-summary");
+    }
+}

@@ -1,0 +1,16 @@
+//! Protocol-level tests against a simulated broker: response contents and order, durability across power loss, and
+//! isolation from misbehaving clients.
+
+mod admin;
+mod big_arrays;
+mod coordinator_limits;
+mod group_lag;
+mod groups;
+mod harness;
+mod hostile;
+mod identity;
+mod internal_topics;
+mod limits;
+mod order;
+mod share_groups;
+mod tiered;

@@ -53,7 +53,7 @@ impl HttpMemory {
         self.recent_peak.fetch_max(self.used.load(Relaxed), Relaxed);
     }
 
-    /// Sets the function that makes the shards read [`HttpMemory::recent_peak`] at once. Only the first call counts.
+    /// Sets the function that makes the shards read the recent peak at once. Only the first call counts.
     pub fn on_growth(&self, wake_shards: impl Fn() + Send + Sync + 'static) {
         self.on_growth.get_or_init(|| Box::new(wake_shards));
     }

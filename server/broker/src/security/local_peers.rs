@@ -16,7 +16,7 @@ fn own_user() -> u32 {
 
 #[expect(clippy::disallowed_methods, reason = "the kernel's tables do not exist in a simulation")]
 fn read_table(path: &str) -> Option<String> {
-    std::fs::read_to_string(path).ok()
+    Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into_owned())
 }
 
 /// Returns true if [`check_peer`] can work on this machine.

@@ -203,15 +203,16 @@ fn methods_by_module(name: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn shard_and_its_context_stay_small() {
-    for (name, max_files, max_methods) in [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5)] {
+fn central_types_stay_small() {
+    let limits = [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
+    for (name, max_files, max_methods) in limits {
         let counts = methods_by_module(name);
         let (files, methods) = (counts.len(), counts.values().sum::<usize>());
         assert!(methods > 0, "found no methods of {name}; update this test if the type was renamed");
         assert!(
             files <= max_files && methods <= max_methods,
             "{name} has {methods} methods in {files} files, but the limit is {max_methods} in {max_files}; \
-             move code into a service: {counts:#?}"
+             move code into a type of its own: {counts:#?}"
         );
     }
 }
@@ -233,12 +234,12 @@ fn services_do_not_take_a_shard() {
     assert!(wrong.is_empty(), "these modules name `Shard`; pass a lower service or an upcall instead: {wrong:?}");
 }
 
-#[test]
-fn server_modules_have_no_cycles() {
-    ["server/src", "server/broker/src"].into_iter().for_each(assert_no_cycles);
-}
+/// Maps each module to the other modules that it uses.
+type Imports = BTreeMap<Vec<String>, BTreeSet<Vec<String>>>;
 
-fn assert_no_cycles(folder: &str) {
+/// Returns the imports between the files under `folder`, which is the root of a crate. A module's use of its own
+/// submodules counts only if the path starts with `crate::`.
+fn imports(folder: &str) -> Imports {
     let modules = modules(folder);
     let module_of = |path: &Vec<String>| -> Option<Vec<String>> {
         (1..=path.len()).rev().map(|len| path[..len].to_vec()).find(|path| modules.contains_key(path))
@@ -246,15 +247,53 @@ fn assert_no_cycles(folder: &str) {
     let uses = |here: &Vec<String>, code: &String| -> BTreeSet<Vec<String>> {
         referenced_paths(code, here).iter().filter_map(module_of).filter(|used| used != here).collect()
     };
-    let mut left: BTreeMap<_, _> = modules.iter().map(|(here, code)| (here.clone(), uses(here, code))).collect();
-    left.remove(&Vec::new());
-    assert!(left.values().map(BTreeSet::len).sum::<usize>() > 100, "the parser found too few dependencies");
-    // A module that uses none of the remaining modules is not part of a cycle.
-    while let Some(free) = left.iter().find(|(_, uses)| uses.iter().all(|used| !left.contains_key(used))) {
-        let free = free.0.clone();
-        left.remove(&free);
+    modules.iter().map(|(here, code)| (here.clone(), uses(here, code))).collect()
+}
+
+/// Returns the groups of modules in which each module uses all others, directly or indirectly.
+fn cycles(imports: &Imports) -> BTreeSet<Vec<String>> {
+    let reachable_from = |start| {
+        let mut reached = BTreeSet::new();
+        let mut pending = vec![start];
+        while let Some(module) = pending.pop() {
+            pending.extend(imports.get(module).into_iter().flatten().filter(|used| reached.insert(*used)));
+        }
+        reached
+    };
+    let reachable: BTreeMap<_, _> = imports.keys().map(|module| (module, reachable_from(module))).collect();
+    let mut cycles = BTreeSet::new();
+    for (module, reached) in &reachable {
+        let leads_back = |other: &&&Vec<String>| reachable.get(**other).is_some_and(|it| it.contains(module));
+        cycles.insert(reached.iter().filter(leads_back).map(|other| other.join("::")).collect());
     }
-    assert!(left.is_empty(), "{left:#?}");
+    cycles.remove(&Vec::new());
+    cycles
+}
+
+#[test]
+fn cycles_are_found() {
+    let module = |name: char| vec![name.to_string()];
+    let edges = [('a', "b"), ('b', "cd"), ('c', "a"), ('d', "e"), ('f', "a")];
+    let imports = edges.map(|(from, to)| (module(from), to.chars().map(module).collect())).into();
+    assert_eq!(Vec::from_iter(cycles(&imports)), [["a", "b", "c"]]);
+}
+
+#[test]
+fn cycles_between_the_files_of_the_shard_stay_small() {
+    let mut imports = imports("engine/src");
+    imports.retain(|module, _| module.first().is_some_and(|top| top == "shard"));
+    assert!(imports.len() > 50, "only {} files were found", imports.len());
+    for cycle in cycles(&imports) {
+        assert!(cycle.len() <= 8, "more than 8 files import each other; move their shared types down: {cycle:#?}");
+    }
+}
+
+#[test]
+fn server_modules_have_no_cycles() {
+    for imports in ["server/src", "server/broker/src"].map(imports) {
+        assert!(imports.values().map(BTreeSet::len).sum::<usize>() > 100, "the parser found too few dependencies");
+        assert_eq!(cycles(&imports), BTreeSet::new());
+    }
 }
 
 /// Beginnings of the names of configs that the code reads under a name which it builds from parts.

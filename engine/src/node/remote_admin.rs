@@ -36,8 +36,8 @@ pub use crate::remote::retention::RetentionPolicy;
 pub use crate::remote::settings::SavedSetting;
 pub use crate::remote::verify::Verified;
 use crate::remote::verify::{self, REQUEST_BYTES};
+pub use crate::shard::message::{AdoptionEffect, TierStatus};
 use crate::shard::message::{Reply, Request, owner};
-pub use crate::shard::tiering::{AdoptionEffect, TierStatus};
 
 /// One step of a `corelog remote` command. Each variant names the type of its response.
 #[derive(Debug, Serialize, Deserialize)]

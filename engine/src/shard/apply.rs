@@ -47,7 +47,7 @@ impl ApplyQueue {
 
 /// Returns true if a single node may lead `log`. A suspended log accepts no records, and its files may yet be restored.
 fn may_lead_alone(log: &Log) -> bool {
-    log.is_suspended() || log.remote_conflict(NO_EPOCH).is_none()
+    log.is_suspended() || log.tiers().remote_conflict(NO_EPOCH).is_none()
 }
 
 impl Shard {
@@ -220,7 +220,7 @@ impl Shard {
     pub(crate) fn add_partition(&self, topic: &Topic, config: &TopicConfig, mut log: Log, assignment: DirAssignment) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
-        log.count_producers_in(&self.store.producers);
+        log.producers().count_in(&self.store.producers);
         log.count_append_times_in(self.store.lag_memory.empty_loan());
         let mut partition = Partition::new(log, assignment, topic, config);
         self.lead_if_single_node(&mut partition, topic, id);

@@ -21,6 +21,8 @@ use super::upcalls::{RequestRouter, Upcall};
 use crate::io::{BYTES_PER_COST, Instant, YieldBudget};
 use crate::log::CompactionBounds;
 use crate::log::partition::SharedLog;
+use crate::log::partition::gaps;
+use crate::log::partition::lag;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::memory::{Loan, MemoryBudget};
 use crate::protocol::ErrorCode;
@@ -170,7 +172,7 @@ impl LagReader {
         let offset = match origin {
             LagOrigin::Offset(offset) => offset,
             LagOrigin::Age(ms) => {
-                log.borrow().first_offset_since(self.context.io.wall_clock_ms().saturating_sub_unsigned(ms))
+                lag::first_offset_since(&log.borrow(), self.context.io.wall_clock_ms().saturating_sub_unsigned(ms))
             }
         };
         let cached = self.searches.borrow().get(&(id, offset)).copied().filter(|search| search.epoch == epoch);
@@ -192,9 +194,9 @@ impl LagReader {
             return Ok((lag, progress));
         }
         let log = log.borrow();
-        let age = log.record_age(search.next, self.context.io.wall_clock_ms());
+        let age = lag::record_age(&log, search.next, self.context.io.wall_clock_ms());
         let (is_estimate, retention_ratio) =
-            (age.is_estimate || !is_complete, log.retention_ratio(search.next, age.ms));
+            (age.is_estimate || !is_complete, lag::retention_ratio(&log, search.next, age.ms));
         Ok((PartitionLag { age_ms: age.ms, is_estimate, retention_ratio, ..lag }, progress))
     }
 
@@ -216,7 +218,7 @@ impl LagReader {
                 let is_still_there = |(seen_at, seen_bounds): (Instant, CompactionBounds)| {
                     next >= bounds.holes || (seen_bounds == bounds && until < seen_at + FOUND_LIFETIME)
                 };
-                if next >= log.plain_records_start() || search.found.is_some_and(is_still_there) {
+                if next >= lag::plain_records_start(&log) || search.found.is_some_and(is_still_there) {
                     return Progress::Complete;
                 }
                 bounds
@@ -226,7 +228,7 @@ impl LagReader {
                 return Progress::Interrupted;
             }
             let id = shared.borrow().id;
-            let is_remote = shared.borrow().is_remote(search.next);
+            let is_remote = shared.borrow().tiers().is_remote(search.next);
             search.is_costly |= is_remote || !reader::is_in_memory(&shared.borrow(), search.next);
             let step = match is_remote {
                 true if may_load => Box::pin(self.read_remote(id, search.next, yield_budget)).await,
@@ -278,7 +280,7 @@ impl LagReader {
         // Whether a transaction was aborted is known only below the last stable offset.
         let is_decided = from < stable_end;
         let end = if is_decided { stable_end } else { end };
-        let gap_end = log.borrow().end_of_gap_if_empty(from..end);
+        let gap_end = gaps::end_of_gap_if_empty(&log.borrow(), from..end);
         let found = self.fetcher.read_log_at_low_priority(log, from, end, SEARCH_READ_BYTES, true).await;
         let ReadOutcome::Batches(chunks) = found.ok()? else { return None };
         yield_budget.spend(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() / BYTES_PER_COST).await;

@@ -4,6 +4,7 @@
 //! request carries all partitions of a client request that one core owns; each is called a part. Topic names have
 //! already been resolved to topic ids.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::tiering::{AdoptionEffect, TierStatus};
 use crate::coordinator;
 use crate::fetching::{SessionCall, SessionReply};
 use crate::io::Instant;
@@ -839,3 +839,51 @@ pub struct ShareAcknowledge {
 /// The Kafka error code and message returned to a share consumer whose record acknowledgements are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareRejection(pub ErrorCode, pub &'static str);
+
+/// The state of a tiered partition on its leader.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TierStatus {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The log start offset, over both tiers.
+    pub log_start_offset: i64,
+    /// The first offset on the leader's disk.
+    pub local_start_offset: i64,
+    /// One past the last uploaded offset.
+    pub remote_end_offset: i64,
+    /// The number of offsets above the remote tier, which a restore would lose.
+    pub local_only_records: u64,
+    /// The size of the segments on the leader's disk.
+    pub local_bytes: u64,
+    /// The size of the records in the store.
+    pub remote_bytes: u64,
+    /// The size of the sealed segments that are due for upload.
+    pub lag_bytes: u64,
+    /// Set while a replica needs an upload to stay within `--max-disk`. It says why the upload has not finished.
+    pub space_wait: Option<String>,
+    /// The size of the records above the remote tier.
+    pub local_only_bytes: u64,
+    /// True if the partition was restored, and waits for `corelog remote resume-retention`.
+    pub is_retention_paused: bool,
+    /// True if the partition waits for `corelog remote adopt`.
+    pub is_frozen: bool,
+    /// The reason why uploads or deletions do not succeed, if they do not.
+    pub stall_reason: Option<String>,
+}
+
+/// The effect that adopting a manifest has on the leader's log.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AdoptionEffect {
+    /// The log continues the manifest.
+    None,
+    /// The log, which has these offsets, is shorter than the manifest or differs from it, and is emptied (TS16).
+    DiscardsLog(Range<i64>),
+    /// The log is kept, but these offsets will be read from the store. Equal leader epochs do not prove equal records
+    /// there, because a cluster that has lost metadata assigns its epochs again.
+    Overlaps(Range<i64>),
+    /// These offsets lie between the manifest and the log, so the manifest's records cannot be served.
+    LeavesGap(Range<i64>),
+}

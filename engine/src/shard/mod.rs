@@ -27,6 +27,7 @@ mod reclaim;
 pub(crate) mod replicas;
 pub(crate) mod reply;
 mod role;
+mod sample;
 pub mod sampling;
 mod share_partitions;
 mod stats;

@@ -18,7 +18,7 @@ use super::message::{
 use super::purgatory::PendingAwait;
 use super::replicas::{Replicated, view};
 use super::role::LeaderState;
-use super::sampling::SampleState;
+use super::sample::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
 use crate::io::Instant;
@@ -205,7 +205,7 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
-        self.has_lost_markers = !log.open_below_remote_end().is_empty() && !planted!(LostMarkerNotRestored);
+        self.has_lost_markers = !log.tiers().open_below_remote_end().is_empty() && !planted!(LostMarkerNotRestored);
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {
@@ -339,11 +339,11 @@ impl Partition {
         let reply = self.reclaimable_end.as_deref().filter(|(_, at)| now.since(*at) < RECLAIM_REPLY_LIFETIME);
         let end = reply.map_or(i64::MAX, |(end, _)| *end);
         match () {
-            () if self.is_internal => log.sealed_bytes_below(end),
+            () if self.is_internal => log.disk_usage().sealed_bytes_below(end),
             () if !log.is_tiered() => 0,
-            () if !log.may_upload() => log.sealed_bytes_below(log.evictable_end()),
-            () if end == i64::MAX => log.disk_bytes(),
-            () => log.sealed_bytes_below(end),
+            () if !log.tiers().may_upload() => log.disk_usage().sealed_bytes_below(log.tiers().evictable_end()),
+            () if end == i64::MAX => log.disk_usage().disk_bytes(),
+            () => log.disk_usage().sealed_bytes_below(end),
         }
     }
 
@@ -404,7 +404,7 @@ impl Partition {
         if self.log.borrow().is_suspended() || self.log.borrow().is_broken() || self.data_dir.is_full() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if self.log.borrow().is_truncating() {
+        if self.log.borrow().activities.is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
@@ -521,7 +521,7 @@ impl Partition {
         if log.is_suspended() || log.is_broken() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if log.is_truncating() {
+        if log.activities.is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         log.producers().check_marker(&part.marker, part.bumped)?;
@@ -744,7 +744,7 @@ impl Partition {
             -2 => self.visible_start(&log),
             -4 if self.is_internal => self.visible_start(&log),
             -4 => log.earliest_offset().max(log.log_start_offset()),
-            -5 if log.has_remote_records() => log.remote().end - 1,
+            -5 if log.tiers().has_remote_records() => log.remote().end - 1,
             -6 if log.is_tiered() => log.earliest_offset().max(log.remote().end),
             -5 | -6 => -1,
             _ => return None,

@@ -81,7 +81,8 @@ impl SpaceReclaimer {
             let partitions = self.context.partitions.borrow();
             let partition = partitions.get(&id).filter(|it| it.is_assigned())?;
             let log = partition.log.borrow();
-            let is_relevant = log.is_tiered() || partition.is_internal() && log.sealed_bytes_below(i64::MAX) > 0;
+            let is_relevant =
+                log.is_tiered() || partition.is_internal() && log.disk_usage().sealed_bytes_below(i64::MAX) > 0;
             Some((partition.log.clone(), partition.data_dir().reclaim_slack().filter(|_| is_relevant)?))
         };
         let logs: Vec<_> = yield_budget.map(ids, select).await.into_iter().flatten().collect();
@@ -89,8 +90,9 @@ impl SpaceReclaimer {
         let prepare = |(shared, slack): (SharedLog, u64)| {
             let log = &mut *shared.borrow_mut();
             // The logs that are left alone stay within the slack together. Sealing them would only make tiny objects.
-            let is_large = log.disk_bytes() - log.sealed_bytes_below(i64::MAX) > slack / count;
-            let end = if log.is_tiered() && is_large { self.seal(&shared, log) } else { log.sealed_end() };
+            let is_large =
+                log.disk_usage().disk_bytes() - log.disk_usage().sealed_bytes_below(i64::MAX) > slack / count;
+            let end = if log.is_tiered() && is_large { self.seal(&shared, log) } else { log.disk_usage().sealed_end() };
             (end > log.pending_start_offset()).then(|| ReclaimPart { id: log.id, end, log_end: log.log_end_offset() })
         };
         yield_budget.map(logs, prepare).await.into_iter().flatten().collect()
@@ -163,17 +165,18 @@ impl SpaceReclaimer {
         let log = &mut *shared.borrow_mut();
         // A replica that has yet to reach the remote end cannot evict. It resumes at this log's start instead (TS15).
         if log_end < log.remote().end && self.context.accepts_log_starts() {
-            let evictable = log.segments().iter().filter(|it| it.sealed && it.end_offset <= log.evictable_end());
+            let evictable =
+                log.segments().iter().filter(|it| it.sealed && it.end_offset <= log.tiers().evictable_end());
             let start = evictable.map(|segment| segment.end_offset).max();
             if let Some(start) = start.filter(|start| *start > log.pending_start_offset()) {
                 log.advance_start(&self.context.journal, start);
                 self.store.dirty_logs.mark_dirty(&shared, log);
             }
         }
-        if !log.may_upload() {
+        if !log.tiers().may_upload() {
             return Some(log.remote().end);
         }
-        if end > log.sealed_end() {
+        if end > log.disk_usage().sealed_end() {
             self.seal(&shared, log);
         }
         Some(if self.has_failed_for_long(log, is_failing) { log.remote().end } else { i64::MAX })

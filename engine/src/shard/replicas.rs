@@ -257,7 +257,8 @@ impl Shard {
             return;
         }
         let is_elected = state.leader == own && image.incarnation(own) == Some(cluster.own.incarnation);
-        match log.remote_conflict(state.unclean_epoch).filter(|_| is_elected && !replicated.replica.is_leader()) {
+        match log.tiers().remote_conflict(state.unclean_epoch).filter(|_| is_elected && !replicated.replica.is_leader())
+        {
             Some(RemoteConflict::MustResume(_)) => return self.spawn_log_reset(id, replicated, LogReset::FromStore),
             Some(RemoteConflict::Diverged) => {
                 return tracing::error!(

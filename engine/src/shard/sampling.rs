@@ -12,71 +12,11 @@ use std::rc::Rc;
 
 use super::context::ShardContext;
 use super::partition::Partition;
+pub use super::sample::{LeaderOffsets, PartitionSample, Placement};
 use super::storage::LogStore;
 use crate::io::YieldBudget;
 use crate::log::PartitionId;
 use crate::log::partition::DirtyList;
-
-/// The size of a replica and its location.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Placement {
-    /// The index of the data directory.
-    pub data_dir: usize,
-    /// The local record bytes, including those that are only in the journal so far.
-    pub bytes: u64,
-}
-
-/// The offsets of a partition that this broker leads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LeaderOffsets {
-    /// The log start offset, over both tiers.
-    pub start: i64,
-    /// The high watermark.
-    pub committed: i64,
-    /// The log end offset.
-    pub end: i64,
-    /// The last stable offset, if an open transaction holds it below the high watermark.
-    pub blocked_at: Option<i64>,
-}
-
-/// The change of one replica since its previous sample.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PartitionSample {
-    /// The partition.
-    pub id: PartitionId,
-    /// The placement in the previous sample. `None` in the first sample.
-    pub before: Option<Placement>,
-    /// The current placement. `None` if the partition has been removed.
-    pub now: Option<Placement>,
-    /// `None` unless this broker is the leader.
-    pub offsets: Option<LeaderOffsets>,
-    /// The records that producers have appended since the previous sample.
-    pub produced_records: u64,
-    /// The size of the batches of those records.
-    pub produced_bytes: u64,
-}
-
-/// The state that a partition keeps between two samples.
-#[derive(Default)]
-pub(super) struct SampleState {
-    placement: Option<Placement>,
-    produced_records: u64,
-    produced_bytes: u64,
-}
-
-impl SampleState {
-    /// Counts a batch that a producer has appended.
-    pub(super) fn count_produced(&mut self, records: i32, bytes: usize) {
-        self.produced_records += records as u64;
-        self.produced_bytes += bytes as u64;
-    }
-
-    fn take(&mut self, id: PartitionId, now: Option<Placement>, offsets: Option<LeaderOffsets>) -> PartitionSample {
-        let SampleState { placement: before, produced_records, produced_bytes } =
-            std::mem::replace(self, SampleState { placement: now, ..SampleState::default() });
-        PartitionSample { id, before, now, offsets, produced_records, produced_bytes }
-    }
-}
 
 /// Takes the samples of one shard's partitions.
 pub struct PartitionSampler {
@@ -131,7 +71,7 @@ impl PartitionSampler {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id)?;
         let mut log = partition.log.borrow_mut();
-        let bytes = log.stored_bytes() + log.undrained_bytes() as u64;
+        let bytes = log.disk_usage().stored_bytes() + log.undrained_bytes() as u64;
         let offsets = partition.epoch_if_leader().map(|_| {
             let (committed, stable) = (log.committed_end(), log.last_stable_offset());
             let is_blocked = stable < committed && log.producers().first_open_offset().is_some();
@@ -140,7 +80,7 @@ impl PartitionSampler {
         });
         log.retain_in_list(DirtyList::Sample);
         // The high watermark advances, and a truncation ends, without marking the log as changed.
-        if log.is_truncating() || offsets.is_some_and(|offsets| offsets.committed < offsets.end) {
+        if log.activities.is_truncating() || offsets.is_some_and(|offsets| offsets.committed < offsets.end) {
             self.store.dirty_logs.request_sample(&mut log);
         }
         drop(log);

@@ -10,15 +10,14 @@ pub(super) mod uploads;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use serde::{Deserialize, Serialize};
 
 use super::context::ShardContext;
+use super::message::AdoptionEffect;
 use super::node_events::NodeWarning;
 use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::Instant;
@@ -38,54 +37,6 @@ use crate::remote::reader::{RemoteReader, StoreCheck};
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of changes in one request. Their records fit into one metadata log entry.
 const MAX_CHANGES_PER_REQUEST: usize = 4_096;
-
-/// The state of a tiered partition on its leader.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct TierStatus {
-    /// The topic's name.
-    pub topic: String,
-    /// The partition's index.
-    pub partition: i32,
-    /// The log start offset, over both tiers.
-    pub log_start_offset: i64,
-    /// The first offset on the leader's disk.
-    pub local_start_offset: i64,
-    /// One past the last uploaded offset.
-    pub remote_end_offset: i64,
-    /// The number of offsets above the remote tier, which a restore would lose.
-    pub local_only_records: u64,
-    /// The size of the segments on the leader's disk.
-    pub local_bytes: u64,
-    /// The size of the records in the store.
-    pub remote_bytes: u64,
-    /// The size of the sealed segments that are due for upload.
-    pub lag_bytes: u64,
-    /// Set while a replica needs an upload to stay within `--max-disk`. It says why the upload has not finished.
-    pub space_wait: Option<String>,
-    /// The size of the records above the remote tier.
-    pub local_only_bytes: u64,
-    /// True if the partition was restored, and waits for `corelog remote resume-retention`.
-    pub is_retention_paused: bool,
-    /// True if the partition waits for `corelog remote adopt`.
-    pub is_frozen: bool,
-    /// The reason why uploads or deletions do not succeed, if they do not.
-    pub stall_reason: Option<String>,
-}
-
-/// The effect that adopting a manifest has on the leader's log.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AdoptionEffect {
-    /// The log continues the manifest.
-    None,
-    /// The log, which has these offsets, is shorter than the manifest or differs from it, and is emptied (TS16).
-    DiscardsLog(Range<i64>),
-    /// The log is kept, but these offsets will be read from the store. Equal leader epochs do not prove equal records
-    /// there, because a cluster that has lost metadata assigns its epochs again.
-    Overlaps(Range<i64>),
-    /// These offsets lie between the manifest and the log, so the manifest's records cannot be served.
-    LeavesGap(Range<i64>),
-}
 
 /// Returns the offsets of a partition's remote tier in `image`.
 pub(super) fn remote_range(image: &MetadataImage, id: PartitionId) -> RemoteRange {
@@ -149,7 +100,7 @@ impl RemoteTier {
         let partitions = self.context.partitions.borrow();
         let log = partitions.get(&id).filter(|it| it.epoch_if_leader().is_some())?.log.borrow();
         let range = RemoteRange { start: next.start, end: next.end, end_epoch: next.end_epoch, is_frozen: false };
-        Some(match log.conflict_with(range, i32::MAX) {
+        Some(match log.tiers().conflict_with(range, i32::MAX) {
             Some(_) => AdoptionEffect::DiscardsLog(log.log_start_offset()..log.log_end_offset()),
             None if next.has_records() && next.end < log.log_start_offset() => {
                 AdoptionEffect::LeavesGap(next.end..log.log_start_offset())

@@ -58,55 +58,50 @@ pub(crate) struct CompactionPlan {
     dirty_from: Option<i64>,
 }
 
-impl Log {
-    /// Returns true if a running compaction pass must stop: the log is deleted, is being reset, or is no longer
-    /// configured for compaction.
-    pub(crate) fn should_cancel_compaction(&self) -> bool {
-        self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
-    }
+/// Returns true if a running compaction pass must stop: the log is deleted, is being reset, or is no longer
+/// configured for compaction.
+pub(crate) fn should_cancel_compaction(log: &Log) -> bool {
+    log.is_deleted() || !log.is_compacted() || log.activities.is_running(Activity::Reset)
+}
 
-    /// Returns true if part of the log cannot be compacted, because of corruption or a batch too large to decompress.
-    ///
-    /// Compaction stops at the first corrupt offset, as specified by rule K8 in `engine/model/src/compaction.rs`.
-    pub(crate) fn is_compaction_blocked(&self) -> bool {
-        let corruption = self.next_corrupt_offset(self.log_start_offset() - 1);
-        let is_past_corruption = |segment: &Segment| segment.sealed && segment.end_offset > corruption;
-        let keeps_tombstones = self.bounds().settled.max(self.log_start_offset()) < self.bounds().clean;
-        self.is_compacted()
-            && !self.is_deleted()
-            && (keeps_tombstones || self.segments().iter().any(is_past_corruption))
-    }
+/// Returns true if part of the log cannot be compacted, because of corruption or a batch too large to decompress.
+///
+/// Compaction stops at the first corrupt offset, as specified by rule K8 in `engine/model/src/compaction.rs`.
+pub(crate) fn is_compaction_blocked(log: &Log) -> bool {
+    let corruption = log.corrupt_ranges.next_after(log.log_start_offset() - 1);
+    let is_past_corruption = |segment: &Segment| segment.sealed && segment.end_offset > corruption;
+    let keeps_tombstones = log.bounds().settled.max(log.log_start_offset()) < log.bounds().clean;
+    log.is_compacted() && !log.is_deleted() && (keeps_tombstones || log.segments().iter().any(is_past_corruption))
+}
 
-    /// Returns the compaction work that is due at `now_ms`, or `None` if there is none.
-    pub(crate) fn plan_compaction(&self, now_ms: i64) -> Option<CompactionPlan> {
-        let config = self.config().compaction.filter(|_| !self.should_cancel_compaction() && !self.is_broken())?;
-        let mut stable = self.last_stable_offset();
-        if planted!(CleanAboveStable) {
-            stable = self.durable_end_offset();
-        }
-        let stable = stable.min(self.next_corrupt_offset(self.log_start_offset() - 1));
-        let is_cleanable = |segment: &&Segment| {
-            let is_young = config.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= config.min_lag_ms;
-            segment.sealed && segment.end_offset <= stable && !is_young
-        };
-        let segments: Vec<Segment> = self.segments().iter().take_while(is_cleanable).copied().collect();
-        let end = segments.last()?.end_offset;
-        let dirty_from = self.bounds().clean.max(self.log_start_offset()).min(end);
-        let dirty = segments.iter().filter(|segment| segment.end_offset > dirty_from);
-        let (all, dirty_bytes) = (
-            segments.iter().map(|segment| segment.size).sum::<u64>(),
-            dirty.clone().map(|segment| segment.size).sum::<u64>(),
-        );
-        let dirty_ratio = dirty_bytes as f64 / all.max(1) as f64;
-        let is_overdue =
-            dirty.clone().any(|segment| now_ms.saturating_sub(segment.first_timestamp) > config.max_lag_ms);
-        if dirty_ratio > config.min_dirty_ratio || (dirty_bytes > 0 && is_overdue) {
-            return Some(CompactionPlan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
-        }
-        let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= self.bounds().settled;
-        let due: Vec<Segment> = segments.into_iter().filter(has_due).collect();
-        (!due.is_empty()).then_some(CompactionPlan { dirty_ratio: 0.0, segments: due, dirty_from: None })
+/// Returns the compaction work that is due at `now_ms`, or `None` if there is none.
+pub(crate) fn plan_compaction(log: &Log, now_ms: i64) -> Option<CompactionPlan> {
+    let config = log.config().compaction.filter(|_| !should_cancel_compaction(log) && !log.is_broken())?;
+    let mut stable = log.last_stable_offset();
+    if planted!(CleanAboveStable) {
+        stable = log.durable_end_offset();
     }
+    let stable = stable.min(log.corrupt_ranges.next_after(log.log_start_offset() - 1));
+    let is_cleanable = |segment: &&Segment| {
+        let is_young = config.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= config.min_lag_ms;
+        segment.sealed && segment.end_offset <= stable && !is_young
+    };
+    let segments: Vec<Segment> = log.segments().iter().take_while(is_cleanable).copied().collect();
+    let end = segments.last()?.end_offset;
+    let dirty_from = log.bounds().clean.max(log.log_start_offset()).min(end);
+    let dirty = segments.iter().filter(|segment| segment.end_offset > dirty_from);
+    let (all, dirty_bytes) = (
+        segments.iter().map(|segment| segment.size).sum::<u64>(),
+        dirty.clone().map(|segment| segment.size).sum::<u64>(),
+    );
+    let dirty_ratio = dirty_bytes as f64 / all.max(1) as f64;
+    let is_overdue = dirty.clone().any(|segment| now_ms.saturating_sub(segment.first_timestamp) > config.max_lag_ms);
+    if dirty_ratio > config.min_dirty_ratio || (dirty_bytes > 0 && is_overdue) {
+        return Some(CompactionPlan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
+    }
+    let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= log.bounds().settled;
+    let due: Vec<Segment> = segments.into_iter().filter(has_due).collect();
+    (!due.is_empty()).then_some(CompactionPlan { dirty_ratio: 0.0, segments: due, dirty_from: None })
 }
 
 /// The resources and limits of a compaction pass.
@@ -487,7 +482,7 @@ impl<'a> CompactionPass<'a> {
         self.stats.written_bytes += new.map_or(0, |new| new.size);
         // A deleted topic's files are removed with its directory. If a new topic has reused the directory name,
         // housekeeping removes the new files as orphans.
-        if self.log.borrow().should_cancel_compaction() {
+        if should_cancel_compaction(&self.log.borrow()) {
             return Ok(false);
         }
         if !self.group.is_changed && self.group.horizon_ms == first.horizon_ms {

@@ -45,7 +45,7 @@ pub(crate) async fn remove_orphan_files(
     // that bypasses the journal is written continuously and releases its files only to a task that waits for them.
     let try_lock = || {
         let guard = Log::try_begin(log, Activity::Prune);
-        let will_release = log.borrow().is_bypassing() && !log.borrow().is_running(Activity::Compact);
+        let will_release = log.borrow().bypass.is_active() && !log.borrow().activities.is_running(Activity::Compact);
         (guard.is_some() || !will_release).then_some(guard)
     };
     let guard = slots.finished().wait_until(try_lock).await;

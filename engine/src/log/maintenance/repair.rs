@@ -146,7 +146,7 @@ fn hole_between(
     let (from, start) = before.map_or((segment.base_offset, 0), |range| (range.end_offset, range.end_position()));
     let (to, end) = after.map_or((segment.end_offset, segment.size), |range| (range.base_offset, range.position));
     let is_compacted = segment.generation > 0 || from < log.bounds().holes;
-    let has_lost_offsets = log.corrupt_range_at(from).is_some() || log.next_corrupt_offset(from) < to;
+    let has_lost_offsets = log.corrupt_ranges.at(from).is_some() || log.corrupt_ranges.next_after(from) < to;
     (start < end && !is_compacted && !has_lost_offsets).then_some(RepairRegion {
         offsets: from..to,
         positions: start..end,

@@ -60,10 +60,45 @@ const MAY_OVERLAP: [[bool; ACTIVITY_COUNT]; ACTIVITY_COUNT] = [
 
 /// Counts the background operations running on one log, by kind (segment write, compaction, truncation and so on).
 #[derive(Default)]
-pub(super) struct Activities {
+pub(crate) struct Activities {
     running: [u8; ACTIVITY_COUNT],
     /// True if the last attempt to lock the segment files failed because they were being written.
     are_files_wanted: bool,
+}
+
+impl Activities {
+    /// Returns true if another task is waiting for the segment files. A task that writes them continuously must then
+    /// release them.
+    pub(super) fn are_files_wanted(&self) -> bool {
+        self.are_files_wanted
+    }
+
+    /// Returns true if the segment files are locked by an activity that can take much longer than a write or a flush.
+    pub(super) fn are_files_locked_for_long(&self) -> bool {
+        self.is_running(Activity::Prune) || self.is_running(Activity::Move)
+    }
+
+    /// Returns true if no background operation running on this log conflicts with `activity`.
+    pub(super) fn may_begin(&self, activity: Activity) -> bool {
+        let mut others = self.running.iter().zip(MAY_OVERLAP[activity as usize]);
+        others.all(|(running, may_overlap)| may_overlap || *running == 0)
+    }
+
+    /// Returns true if a background operation of kind `activity`, such as compaction, is running on this log.
+    pub(crate) fn is_running(&self, activity: Activity) -> bool {
+        self.running[activity as usize] > 0
+    }
+
+    /// Returns true if a task has exclusive use of the log's segment files. For example, it may be flushing them, or
+    /// draining: copying batches to them from the write-ahead journal.
+    pub(crate) fn is_draining(&self) -> bool {
+        !self.may_begin(Activity::Write)
+    }
+
+    /// Returns true while a truncation is in progress, during which appends are not accepted.
+    pub(crate) fn is_truncating(&self) -> bool {
+        self.is_running(Activity::Truncate)
+    }
 }
 
 impl Log {
@@ -76,35 +111,13 @@ impl Log {
     pub(crate) fn try_begin(log: &RefCell<Log>, activity: Activity) -> Option<ActivityGuard<'_>> {
         let mut state = log.borrow_mut();
         if !MAY_OVERLAP[activity as usize][Activity::Write as usize] {
-            state.activities.are_files_wanted = state.is_running(Activity::Write);
+            state.activities.are_files_wanted = state.activities.is_running(Activity::Write);
         }
-        if !state.may_begin(activity) {
+        if !state.activities.may_begin(activity) {
             return None;
         }
         state.activities.running[activity as usize] += 1;
         Some(ActivityGuard { log, activity })
-    }
-
-    /// Returns true if another task is waiting for the segment files. A task that writes them continuously must then
-    /// release them.
-    pub(super) fn are_files_wanted(&self) -> bool {
-        self.activities.are_files_wanted
-    }
-
-    /// Returns true if the segment files are locked by an activity that can take much longer than a write or a flush.
-    pub(super) fn are_files_locked_for_long(&self) -> bool {
-        self.is_running(Activity::Prune) || self.is_running(Activity::Move)
-    }
-
-    /// Returns true if no background operation running on this log conflicts with `activity`.
-    pub(super) fn may_begin(&self, activity: Activity) -> bool {
-        let mut others = self.activities.running.iter().zip(MAY_OVERLAP[activity as usize]);
-        others.all(|(running, may_overlap)| may_overlap || *running == 0)
-    }
-
-    /// Returns true if a background operation of kind `activity`, such as compaction, is running on this log.
-    pub(crate) fn is_running(&self, activity: Activity) -> bool {
-        self.activities.running[activity as usize] > 0
     }
 }
 
@@ -162,7 +175,7 @@ mod tests {
             for second in ALL {
                 let conflicts = resources.iter().any(|users| users.contains(&first) && users.contains(&second));
                 assert_eq!(Log::try_begin(&log, second).is_none(), conflicts, "{second:?} during {first:?}");
-                assert!(log.borrow().is_running(first), "{second:?} must not end {first:?}");
+                assert!(log.borrow().activities.is_running(first), "{second:?} must not end {first:?}");
             }
         }
     }

@@ -16,6 +16,7 @@
 //! cannot be written to the segment soon, they go to the journal instead.
 
 mod queue;
+mod state;
 
 use std::collections::VecDeque;
 use std::io;
@@ -34,7 +35,7 @@ use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{ENTRY_BYTES, EntryKind, crc_of_batches};
 use crate::log::segment::extent::{EXTENT_ENTRY_BYTES, Extent};
 use crate::log::segment::{Segment, SegmentWrite};
-pub(super) use queue::BypassQueue;
+pub(crate) use state::Bypass;
 
 /// Maximum number of writes after which the writer releases the segment files and checks that they still exist.
 const MAX_WRITES_PER_LOCK: usize = 64;
@@ -107,16 +108,16 @@ impl<'a> DirectWriter<'a> {
     fn next_offset(&self) -> Option<i64> {
         let log = self.log.borrow();
         let may_write = !log.deleted && self.rolls < MAX_EARLY_ROLLS && (self.should_continue)();
-        log.direct.as_ref().and_then(|queue| queue.first_offset()).filter(|_| may_write)
+        log.bypass.queue.as_ref().and_then(|queue| queue.first_offset()).filter(|_| may_write)
     }
 
     /// Locks the segment files, after any task that was waiting for them. Returns `None` if the wait could be long.
     async fn lock(&self) -> Option<ActivityGuard<'a>> {
         let (log, finished) = (self.log, self.slots.finished());
-        let taken = finished.wait_until(|| (!log.borrow().are_files_wanted()).then_some(()));
+        let taken = finished.wait_until(|| (!log.borrow().activities.are_files_wanted()).then_some(()));
         or(taken, self.io.sleep(HANDOFF_TIMEOUT)).await;
         let try_lock = || {
-            let is_blocked = log.borrow().are_files_locked_for_long();
+            let is_blocked = log.borrow().activities.are_files_locked_for_long();
             if is_blocked { Some(None) } else { Log::try_begin(log, Activity::Write).map(Some) }
         };
         finished.wait_until(try_lock).await
@@ -131,14 +132,14 @@ impl<'a> DirectWriter<'a> {
     async fn write_locked(&mut self) -> io::Result<()> {
         drain::drain_locked(self.io, self.log, self.slots).await?;
         drain::open_active(self.io, self.log, self.slots).await?;
-        let pushed = self.log.borrow_mut().bypass_queue().pushed.clone();
+        let pushed = self.log.borrow_mut().bypass.open_queue().pushed.clone();
         for _ in 0..MAX_WRITES_PER_LOCK {
             let Some(end_offset) = self.write_next().await? else { break };
             or(pushed.wait_until(|| self.next_offset().map(drop)), self.wait_until_durable(end_offset)).await;
             self.settle();
             // Appends may be waiting for space in the queue or for memory.
             self.slots.finished().notify();
-            if self.next_offset().is_none() || self.log.borrow().are_files_wanted() {
+            if self.next_offset().is_none() || self.log.borrow().activities.are_files_wanted() {
                 break;
             }
         }
@@ -154,14 +155,14 @@ impl<'a> DirectWriter<'a> {
             let log = &mut *self.log.borrow_mut();
             let active = log.segments.active.as_deref();
             let partial = active.map_or(&[][..], |active| active.partial_block(previous_write));
-            let image = log.direct.as_mut().and_then(|queue| queue.select(partial, self.io.wall_clock_s()));
+            let image = log.bypass.queue.as_mut().and_then(|queue| queue.select(partial, self.io.wall_clock_s()));
             let segment = active.map(|active| match previous {
                 Some((plan, write)) => {
                     Segment { size: write.added().end, end_offset: plan.end_offset, ..active.segment }
                 }
                 None => active.segment,
             });
-            let selected = || log.direct.iter().flat_map(|queue| queue.writing());
+            let selected = || log.bypass.queue.iter().flat_map(|queue| queue.writing());
             let Some(plan) = drain::plan_write(log, segment, selected(), usize::MAX, true) else { return Ok(None) };
             let is_whole = plan.roll_at.is_none() && selected().all(|chunk| chunk.end_offset <= plan.end_offset);
             (plan, image.filter(|_| is_whole))
@@ -207,8 +208,8 @@ impl<'a> DirectWriter<'a> {
             position += u64::from(length);
             let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, chunk.received_s);
             self.journal.append(entry, &extent.encode(), |_| {});
-            log.extent_bytes += u64::from(length);
-            log.bypass_queue().on_extent_appended(chunk);
+            log.bypass.on_extent_written(u64::from(length));
+            log.bypass.open_queue().on_extent_appended(chunk);
         }
     }
 
@@ -229,17 +230,17 @@ impl<'a> DirectWriter<'a> {
         loop {
             let len = {
                 let mut log = self.log.borrow_mut();
-                log.bypass_queue().select(&[], 0);
-                let len = log.bypass_queue().writing().next().map(|chunk| chunk.bytes.len());
+                log.bypass.open_queue().select(&[], 0);
+                let len = log.bypass.open_queue().writing().next().map(|chunk| chunk.bytes.len());
                 let Some(len) = len.filter(|_| !log.deleted) else {
-                    log.direct = None;
+                    log.bypass.queue = None;
                     return log.update_bypass_bytes();
                 };
                 len
             };
             self.journal.wait_for_capacity(len).await;
             let mut log = self.log.borrow_mut();
-            let chunk = log.bypass_queue().remove_first();
+            let chunk = log.bypass.open_queue().remove_first();
             log.update_bypass_bytes();
             log.copy_forward(self.journal, &chunk);
         }

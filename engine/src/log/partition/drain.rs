@@ -48,9 +48,9 @@ impl WritePlan {
 /// Writes all of the log's batches that are durable only in the journal to its segments. If the active segment is being
 /// closed, waits for that first. Returns immediately if another task has locked the segment files.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
-    slots.finished().wait_until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
+    slots.finished().wait_until(|| (!log.borrow().activities.is_running(Activity::Close)).then_some(())).await;
     // A drain does not wait for the lock, so it must not make a direct writer release the lock either.
-    if log.borrow().is_draining() {
+    if log.borrow().activities.is_draining() {
         return Ok(());
     }
     let guard = lock(log, slots).await;
@@ -69,7 +69,7 @@ async fn seal(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()>
     let (is_due, end) = {
         let log = log.borrow();
         let has_batches = log.segments.active.as_ref().is_some_and(|active| active.segment.size > 0);
-        (has_batches && !log.deleted && !log.is_bypassing(), log.drained_end_offset)
+        (has_batches && !log.deleted && !log.bypass.is_active(), log.drained_end_offset)
     };
     if is_due { roll(io, log, end).await } else { Ok(()) }
 }
@@ -92,7 +92,7 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
     let (mut has_abandoned, mut rolls) = (false, 0);
     loop {
         log.borrow_mut().skip_draining_deleted();
-        if !log.borrow().has_undrained() {
+        if !log.borrow().undrained_chunks().next().is_some() {
             return Ok(());
         }
         open_active(io, log, slots).await?;
@@ -383,14 +383,14 @@ pub(crate) async fn flush(io: &Io, log: &SharedLog, all_producers: bool) -> io::
 /// flush: it has an open segment, new files or a segment write in progress.
 pub(crate) fn state_if_flushed(log: &SharedLog, all_producers: bool) -> Option<LogCheckpoint> {
     let mut log = log.borrow_mut();
-    let may_need_flush = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
+    let may_need_flush = log.activities.is_draining() || log.segments.active.is_some() || log.directory_dirty;
     (!may_need_flush).then(|| capture_state(&mut log, all_producers))
 }
 
 /// Captures the log's state for a checkpoint and clears its dirty flag. Later changes go into the following checkpoint.
 fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.dirty = false;
-    log.flushed_extent_bytes = log.extent_bytes;
+    log.bypass.on_flushed();
     log.record(all_producers)
 }
 
@@ -445,7 +445,7 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
 /// producers does not count, because it changes none of those files.
 fn has_unflushed(log: &Log) -> bool {
     let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
-    log.dirty || log.directory_dirty || makes_file || log.extent_bytes > 0
+    log.dirty || log.directory_dirty || makes_file || log.bypass.extent_bytes() > 0
 }
 
 /// Flushes the active segment, its indexes, and the directory if it has new files.

@@ -14,60 +14,55 @@ pub(crate) struct RecordAge {
     pub is_estimate: bool,
 }
 
+/// Returns the age at `now_ms` of the durable record at `offset`. A record that is older than the index of append
+/// times gets a lower bound: the age of the next record with a known time.
+pub(crate) fn record_age(log: &Log, offset: i64, now_ms: i64) -> RecordAge {
+    let times = log.append_times.times();
+    if let Some(span) = times.find(offset) {
+        return RecordAge { ms: span.age_ms(now_ms), is_estimate: !span.is_accurate(now_ms) };
+    }
+    let segments = &log.segments()[log.segments().partition_point(|segment| segment.end_offset <= offset)..];
+    let of_segment = segments.iter().map(|segment| segment.received_s).find(|received_s| *received_s > 0);
+    let of_index = times.within(offset..i64::MAX).first().map(|span| span.first_s);
+    let later_ms = of_segment.into_iter().chain(of_index).min().map_or(now_ms, |second| i64::from(second) * 1000);
+    RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
+}
+
+/// Returns the first offset that may have been appended at or after `time_ms`, or the high watermark.
+pub(crate) fn first_offset_since(log: &Log, time_ms: i64) -> i64 {
+    let found = log.append_times.times().first_offset_since(time_ms);
+    found.unwrap_or_else(|| log.earliest_offset()).min(log.committed_end())
+}
+
+/// Returns the offset from which every offset holds a record, and not a marker, a gap or an aborted record.
+pub(crate) fn plain_records_start(log: &Log) -> i64 {
+    log.append_times.times().markers_end.max(log.bounds.holes)
+}
+
+/// Returns how near the record at `offset`, which is `age_ms` old, is to deletion by `retention.ms` or
+/// `retention.bytes`. At 1, the record is past a limit. The size limit of a tiered topic is ignored.
+pub(crate) fn retention_ratio(log: &Log, offset: i64, age_ms: u64) -> f64 {
+    let retention = log.config.retention;
+    let ratio = |used: u64, limit: i64| if limit < 0 { 0.0 } else { used as f64 / limit.max(1) as f64 };
+    let by_time = ratio(age_ms, retention.ms);
+    if retention.bytes < 0 || log.is_tiered() || offset >= log.drained_end_offset {
+        return by_time;
+    }
+    // A segment is deleted when the later ones reach the limit.
+    let later = log.segments().iter().rev().take_while(|segment| segment.base_offset > offset);
+    let later_bytes = later.map(|segment| segment.size).sum::<u64>() + log.undrained_bytes() as u64;
+    by_time.max(ratio(later_bytes, retention.bytes))
+}
+
 impl Log {
     /// Charges the index of append times to `memory`.
     pub(crate) fn count_append_times_in(&mut self, memory: Loan) {
         self.append_times.count_in(memory);
     }
 
-    /// Returns the age at `now_ms` of the durable record at `offset`. A record that is older than the index of append
-    /// times gets a lower bound: the age of the next record with a known time.
-    pub(crate) fn record_age(&self, offset: i64, now_ms: i64) -> RecordAge {
-        let times = self.append_times.times();
-        if let Some(span) = times.find(offset) {
-            return RecordAge { ms: span.age_ms(now_ms), is_estimate: !span.is_accurate(now_ms) };
-        }
-        let segments = &self.segments()[self.segments().partition_point(|segment| segment.end_offset <= offset)..];
-        let of_segment = segments.iter().map(|segment| segment.received_s).find(|received_s| *received_s > 0);
-        let of_index = times.within(offset..i64::MAX).first().map(|span| span.first_s);
-        let later_ms = of_segment.into_iter().chain(of_index).min().map_or(now_ms, |second| i64::from(second) * 1000);
-        RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
-    }
-
-    /// Returns the first offset that may have been appended at or after `time_ms`, or the high watermark.
-    pub(crate) fn first_offset_since(&self, time_ms: i64) -> i64 {
-        let found = self.append_times.times().first_offset_since(time_ms);
-        found.unwrap_or_else(|| self.earliest_offset()).min(self.committed_end())
-    }
-
     /// Returns the append times of the records below `offset`.
     pub(in crate::log) fn append_times_before(&self, offset: i64) -> AppendTimes {
         self.append_times.times().before(offset)
-    }
-
-    /// Returns the offset from which every offset holds a record, and not a marker, a gap or an aborted record.
-    pub(crate) fn plain_records_start(&self) -> i64 {
-        self.markers_end().max(self.bounds.holes)
-    }
-
-    /// Returns an offset that is above all transaction markers.
-    pub(crate) fn markers_end(&self) -> i64 {
-        self.append_times.times().markers_end
-    }
-
-    /// Returns how near the record at `offset`, which is `age_ms` old, is to deletion by `retention.ms` or
-    /// `retention.bytes`. At 1, the record is past a limit. The size limit of a tiered topic is ignored.
-    pub(crate) fn retention_ratio(&self, offset: i64, age_ms: u64) -> f64 {
-        let retention = self.config.retention;
-        let ratio = |used: u64, limit: i64| if limit < 0 { 0.0 } else { used as f64 / limit.max(1) as f64 };
-        let by_time = ratio(age_ms, retention.ms);
-        if retention.bytes < 0 || self.is_tiered() || offset >= self.drained_end_offset {
-            return by_time;
-        }
-        // A segment is deleted when the later ones reach the limit.
-        let later = self.segments().iter().rev().take_while(|segment| segment.base_offset > offset);
-        let later_bytes = later.map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64;
-        by_time.max(ratio(later_bytes, retention.bytes))
     }
 
     /// Returns the append times that a follower needs with `offsets`. A follower that starts at the first local record

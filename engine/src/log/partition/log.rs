@@ -13,6 +13,10 @@
 //! This module makes no leadership decisions and does no I/O: [`super::drain`] writes the segments and
 //! [`super::reader`] reads them.
 
+mod compaction;
+mod startup;
+mod truncate;
+
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
@@ -24,29 +28,29 @@ use bytes::Bytes;
 
 use super::activity::{Activities, Activity};
 use super::config::LogConfig;
-use super::direct::BypassQueue;
+use super::corrupt_ranges::CorruptRanges;
+use super::direct::Bypass;
 use super::directory::DirOwnership;
 use super::remote::RemoteRange;
 use super::segments::Segments;
+use super::space::DiskAccount;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
-use crate::io::buffer::BLOCK;
-use crate::io::buffer::arena::BlockId;
 use crate::log::PartitionId;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::cache::ProducerMemory;
-use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::{CompletedTransaction, ProducerStates};
-use crate::log::recovery::append_times::{AppendTimeIndex, AppendTimes, TimeSpan};
+use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use crate::log::segment::chunk::Chunk;
-use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite, max_preallocated_bytes};
+use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
 use crate::record::TimestampType;
 use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch, set_max_timestamp_and_type};
+pub(in crate::log) use truncate::RetainedPrefix;
 
 /// A log shared by the tasks of one core. A borrow must never be held across an await.
 pub(crate) type SharedLog = Rc<RefCell<Log>>;
@@ -101,14 +105,14 @@ pub struct Log {
     epochs: LeaderEpochs,
     /// When the records were appended. After a truncation, it covers offsets beyond the log end until the next append.
     pub(super) append_times: AppendTimeIndex,
-    corrupt_ranges: Vec<(i64, i64)>,
+    pub(in crate::log) corrupt_ranges: CorruptRanges,
     suspended: bool,
     /// True if the log's segment files cannot be written, so new appends are rejected. See [`Log::is_broken`].
     broken: bool,
     /// True if the log has changed since its state was last captured for a checkpoint.
     pub(super) dirty: bool,
     /// The background operations, such as compaction or segment writes, that are running on this log.
-    pub(super) activities: Activities,
+    pub(crate) activities: Activities,
     /// The offsets that record how far log compaction has progressed.
     pub(super) bounds: Bounds,
     /// The number of truncations started, and the number that are durable.
@@ -119,28 +123,14 @@ pub struct Log {
     pub(super) directory_dirty: bool,
     /// Whether the directory at the log's path has been verified to belong to this partition.
     pub(super) dir_ownership: DirOwnership,
-    /// Whether this log is in each of the core's work lists. Indexed by `DirtyList`.
-    in_dirty_sets: [bool; 3],
-    /// This log's current contribution to the core's disk usage total, in bytes.
-    counted_bytes: u64,
-    /// Size of the segments dropped from the log whose files may not have been removed yet, in bytes.
-    unremoved_bytes: u64,
+    /// The core's work lists that this log is in.
+    pub(crate) lists: ListMembership,
+    /// The log's part in the core's disk accounting.
+    pub(crate) disk_account: DiskAccount,
     /// True once the topic has been deleted. Nothing more is written for the log.
     pub(super) deleted: bool,
-    /// The batches that are being written directly to the segment; `None` while appends go through the journal.
-    pub(super) direct: Option<Box<BypassQueue>>,
-    /// The size in bytes of the batches that have been appended but are not durable yet.
-    pub(super) backlog: usize,
-    /// A moving average of `backlog` over the recent appends.
-    average_backlog: usize,
-    /// Total size in bytes of the extents written since the last checkpoint. An extent is a run of batches written
-    /// directly to a segment, bypassing the write-ahead journal. Crash recovery would have to read these bytes back.
-    pub(super) extent_bytes: u64,
-    /// Total size in bytes of the extents that were flushed for the checkpoint in progress. An extent is a run of
-    /// batches written directly to a segment, bypassing the write-ahead journal.
-    ///
-    /// Once that checkpoint is durable, this amount is subtracted from `extent_bytes`, the total not yet checkpointed.
-    pub(super) flushed_extent_bytes: u64,
+    /// The appends that are not durable yet, and the writes that go directly to the segment.
+    pub(crate) bypass: Bypass,
     /// The offsets of the remote tier. Boxed to keep other logs small.
     pub(super) remote: Option<Box<RemoteRange>>,
     /// True if the next drain must end by sealing the active segment, so that it can be uploaded.
@@ -161,6 +151,21 @@ pub(crate) enum DirtyList {
     Sample,
 }
 
+/// One flag for each [`DirtyList`], which is set while the log is in that list.
+#[derive(Default)]
+pub(crate) struct ListMembership([bool; 3]);
+
+impl ListMembership {
+    pub(crate) fn contains(&self, list: DirtyList) -> bool {
+        self.0[list as usize]
+    }
+
+    /// Sets the flag of `list`. Returns true if it was not set yet; the caller must then add the log to the list.
+    pub(crate) fn join(&mut self, list: DirtyList) -> bool {
+        !std::mem::replace(&mut self.0[list as usize], true)
+    }
+}
+
 /// Maximum number of chunks that `received_before` visits when it counts the bytes from a given offset to the log end.
 /// A chunk is a run of consecutive batches held in memory.
 ///
@@ -175,19 +180,6 @@ pub(crate) struct Appended {
     /// One past the offset of the batch's last record. The batch is on stable storage once the log's
     /// `durable_end_offset` reaches this.
     pub end_offset: i64,
-}
-
-/// The segment and producer state that remains when a log's segments are truncated to an offset.
-pub(in crate::log) struct RetainedPrefix {
-    /// The offset at which the log's segments end after the truncation.
-    pub at: i64,
-    /// The first segment that a log truncation removes, wholly or in part. All later segments are removed too.
-    pub first_removed: SegmentName,
-    /// The log's new last segment, if a truncation cuts through a segment: the part before the cut. `None` if none of
-    /// that segment's records remain.
-    pub last: Option<Segment>,
-    /// The producer state as of `at`, the offset to which the segments are truncated.
-    pub producers: ProducerChanges,
 }
 
 impl Log {
@@ -230,7 +222,7 @@ impl Log {
             ending: VecDeque::new(),
             aborted: VecDeque::new(),
             epochs: record.epochs,
-            corrupt_ranges: record.corrupt_ranges,
+            corrupt_ranges: CorruptRanges(record.corrupt_ranges),
             suspended: record.suspended,
             broken: false,
             dirty: false,
@@ -240,15 +232,10 @@ impl Log {
             repairs: 0,
             directory_dirty: false,
             dir_ownership,
-            in_dirty_sets: [false; 3],
-            counted_bytes: 0,
-            unremoved_bytes: 0,
+            lists: ListMembership::default(),
+            disk_account: DiskAccount::default(),
             deleted: false,
-            direct: None,
-            backlog: 0,
-            average_backlog: 0,
-            extent_bytes: 0,
-            flushed_extent_bytes: 0,
+            bypass: Bypass::default(),
             remote: None,
             is_roll_requested: false,
             expedited_end: 0,
@@ -307,7 +294,7 @@ impl Log {
     /// Returns `StoredWatermark::NONE` if the log has lost data, because such a log will be truncated regardless of its
     /// high watermark.
     pub(crate) fn stored_watermark(&self) -> StoredWatermark {
-        if self.suspended || !self.corrupt_ranges.is_empty() { StoredWatermark::NONE } else { self.committed }
+        if self.suspended || !self.corrupt_ranges.0.is_empty() { StoredWatermark::NONE } else { self.committed }
     }
 
     fn prune_ended_transactions(&mut self) {
@@ -373,12 +360,6 @@ impl Log {
         self.aborted.extend(open.map(|first_offset| AbortedTransaction::unknown(first_offset, end_offset)));
     }
 
-    /// Makes this log's producer state count towards the memory budget `memory`. When that budget is used up, the state
-    /// of some producers is evicted.
-    pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory) {
-        self.producers.count_in(memory);
-    }
-
     /// Returns the memory budget for producer state, which this log shares with the other logs on its CPU core.
     pub(crate) fn producer_memory(&self) -> ProducerMemory {
         self.producers.memory().clone()
@@ -413,13 +394,6 @@ impl Log {
         self.segments.active.as_deref_mut().filter(|active| active.segment.name() == name)
     }
 
-    /// Returns the offset just after the last tombstone or abort marker that compaction removed.
-    ///
-    /// Below this offset, compaction may also have removed aborted records and their transaction index entries.
-    pub(crate) fn tombstones_removed_below(&self) -> i64 {
-        self.bounds.tombstones_removed
-    }
-
     /// Returns true if every removal of a segment from this log has been saved in a durable checkpoint. Only then may
     /// the removed segments' files be deleted. Always true for a deleted log.
     pub(crate) fn are_removals_checkpointed(&self) -> bool {
@@ -451,7 +425,7 @@ impl Log {
     /// Switches the log to `dir`, which must already hold all its files durably.
     pub(in crate::log) fn set_dir(&mut self, dir: Rc<Path>) {
         assert!(
-            self.is_running(Activity::Move) && !self.has_open_segment(),
+            self.activities.is_running(Activity::Move) && !self.has_open_segment(),
             "{}: a log must be locked and have no open segment when its directory changes",
             self.name
         );
@@ -493,18 +467,8 @@ impl Log {
         self.repairs += 1;
     }
 
-    /// Returns the corrupt offset range `(start, end)` that contains `offset`, if any.
-    pub(crate) fn corrupt_range_at(&self, offset: i64) -> Option<(i64, i64)> {
-        self.corrupt_ranges.iter().copied().find(|(from, to)| (*from..*to).contains(&offset))
-    }
-
-    /// Returns the start of the first corrupt range after `offset`, or `i64::MAX` if there is none.
-    pub(crate) fn next_corrupt_offset(&self, offset: i64) -> i64 {
-        self.corrupt_ranges.iter().map(|range| range.0).filter(|from| *from > offset).min().unwrap_or(i64::MAX)
-    }
-
     /// The effective topic configuration.
-    pub(in crate::log) fn config(&self) -> &LogConfig {
+    pub(crate) fn config(&self) -> &LogConfig {
         &self.config
     }
 
@@ -537,12 +501,6 @@ impl Log {
         self.segments.active.is_some()
     }
 
-    /// Returns true if a task has exclusive use of the log's segment files. For example, it may be flushing them, or
-    /// draining: copying batches to them from the write-ahead journal.
-    pub(crate) fn is_draining(&self) -> bool {
-        !self.may_begin(Activity::Write)
-    }
-
     /// Marks this log as deleted, because its topic was deleted. Nothing more is written for it.
     pub(crate) fn mark_deleted(&mut self) {
         self.deleted = true;
@@ -555,7 +513,7 @@ impl Log {
     /// wait for other references to the log to be dropped.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
         assert!(
-            self.deleted && !self.is_draining(),
+            self.deleted && !self.activities.is_draining(),
             "{}: in-memory batches may be dropped only from a deleted log with no segment write in progress",
             self.name
         );
@@ -584,11 +542,6 @@ impl Log {
         self.tail.from(self.drained_end_offset.max(offset))
     }
 
-    /// Returns true if some batches are undrained: durable in the write-ahead journal, but not yet copied to a segment.
-    pub(super) fn has_undrained(&self) -> bool {
-        self.undrained_chunks().next().is_some()
-    }
-
     /// Returns true if some producer's transaction has ended, but its marker has not been copied from the write-ahead
     /// journal to a segment yet.
     ///
@@ -607,46 +560,6 @@ impl Log {
     /// Returns the log's size in bytes: its segments plus the batches that are so far only in the journal.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64
-    }
-
-    /// Returns the bytes stored in the log's segments, excluding segments that are due for deletion. Returns 0 if the
-    /// topic is deleted.
-    pub(crate) fn stored_bytes(&self) -> u64 {
-        self.retained_segments().map(|segment| segment.size).sum()
-    }
-
-    pub(super) fn retained_segments(&self) -> impl Iterator<Item = &Segment> {
-        let start = self.pending_start_offset();
-        self.segments.iter().filter(move |segment| !self.deleted && segment.end_offset > start)
-    }
-
-    /// Returns an upper limit on the disk space of [`Log::stored_bytes`]: whole blocks, and the space that the active
-    /// segment may preallocate, also for the batches that it has yet to receive from the journal.
-    pub(super) fn allocated_bytes(&self) -> u64 {
-        let (mut total, mut active) = (0, if self.deleted { 0 } else { self.undrained_bytes() as u64 });
-        for segment in self.retained_segments() {
-            total += segment.size.next_multiple_of(BLOCK as u64);
-            active += if segment.sealed { 0 } else { segment.size };
-        }
-        total + if active > 0 { max_preallocated_bytes(active.min(self.config.segment_bytes)) } else { 0 }
-    }
-
-    /// Returns the most bytes that compaction writes for this log before it deletes the segments that they replace.
-    pub(crate) fn max_compaction_bytes(&self) -> u64 {
-        if self.is_compacted() && !self.deleted { self.size_bytes().min(self.config.segment_bytes) } else { 0 }
-    }
-
-    /// Returns `total` adjusted by the change in this log's disk space since the previous call. `total` is the
-    /// caller's running sum of the bytes stored by all logs on this CPU core.
-    pub(crate) fn recount_stored_bytes(&mut self, total: u64) -> u64 {
-        let bytes = self.allocated_bytes();
-        total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
-    }
-
-    /// Returns the size in bytes of the log's segments that are due for deletion. They lie entirely below the log start
-    /// offset, or their topic is deleted.
-    pub(crate) fn deletable_bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
     /// Returns how many bytes of records the log received before `offset`, counting those that became durable since it
@@ -676,54 +589,19 @@ impl Log {
     /// exists. If crash recovery found an unknown partition directory, it would conclude that the journal and
     /// checkpoint had been lost.
     pub(crate) fn start_bypass(&mut self) -> bool {
-        let starts = !self.is_bypassing() && self.durable_end_offset > 0 && !self.are_files_locked_for_long();
+        let starts =
+            !self.bypass.is_active() && self.durable_end_offset > 0 && !self.activities.are_files_locked_for_long();
         if starts {
-            self.direct = Some(Box::default());
+            self.bypass.queue = Some(Box::default());
         }
         starts
-    }
-
-    /// Returns true while appends bypass the journal.
-    pub(in crate::log) fn is_bypassing(&self) -> bool {
-        self.direct.is_some()
-    }
-
-    pub(super) fn bypass_queue(&mut self) -> &mut BypassQueue {
-        self.direct.as_mut().expect("the bypass queue must stay open until its writer has finished")
-    }
-
-    /// Returns the memory block with the batches of this log's next extent that will become durable.
-    pub(crate) fn next_extent_block(&self) -> Option<BlockId> {
-        self.direct.as_ref()?.next_durable_block()
-    }
-
-    /// Returns how many bytes were waiting to become durable after each of the recent appends, on average.
-    pub(crate) fn average_backlog(&self) -> usize {
-        self.average_backlog
-    }
-
-    /// Returns true if the queue of batches waiting to be written directly to the segment can accept another
-    /// append. An empty queue always can.
-    pub(crate) fn has_bypass_capacity(&self) -> bool {
-        self.direct.as_ref().is_none_or(|queue| queue.has_capacity())
-    }
-
-    /// Returns the total size in bytes of the extents written since the last checkpoint. An extent is a run of batches
-    /// written directly to a segment, bypassing the write-ahead journal.
-    pub(crate) fn extent_bytes(&self) -> u64 {
-        self.extent_bytes
     }
 
     /// Notifies the log that a checkpoint has become durable. The checkpoint holds the log's state as of the last time
     /// its segments were flushed.
     pub(crate) fn on_checkpoint(&mut self) {
         self.segments.on_checkpoint();
-        let flushed = std::mem::take(&mut self.flushed_extent_bytes);
-        assert!(
-            flushed <= self.extent_bytes,
-            "a checkpoint must not cover more bytes of direct segment writes than the log has made"
-        );
-        self.extent_bytes -= flushed;
+        self.bypass.on_checkpoint();
     }
 
     /// Appends a validated batch to the log, and returns the offsets assigned to it.
@@ -757,24 +635,24 @@ impl Log {
             set_leader_epoch(bytes, leader_epoch);
         };
         let size = batch.bytes().len();
-        if let Some(queue) = &mut self.direct {
+        if let Some(queue) = &mut self.bypass.queue {
             let written = self.segments.last().map_or(0, |segment| segment.size);
-            let position = written + (self.undrained.bytes() + self.backlog) as u64;
+            let position = written + (self.undrained.bytes() + self.bypass.backlog) as u64;
             complete(queue.push(journal.arena(), position, base_offset..end_offset, batch.bytes(), received_s));
             self.update_bypass_bytes();
         } else {
             let entry = self.entry(EntryKind::Append, base_offset, end_offset, received_s);
             journal.append(entry, batch.bytes(), complete);
         }
-        let share = || self.direct.as_mut().map_or_else(|| journal.share_last(size), |queue| queue.share_last(size));
+        let share =
+            || self.bypass.queue.as_mut().map_or_else(|| journal.share_last(size), |queue| queue.share_last(size));
         let stored = (timestamp.is_some() || self.unflushed.is_some()).then(share);
         let rewritten = timestamp.and(stored.as_deref()).and_then(|stored| BatchView::parse(stored).ok());
         self.update_producer_state(rewritten.as_ref().unwrap_or(batch), base_offset);
         if let Some((unflushed, bytes)) = self.unflushed.as_mut().zip(stored) {
             unflushed.push(Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s: 0 });
         }
-        self.backlog += size;
-        self.average_backlog = (15 * self.average_backlog + self.backlog) / 16;
+        self.bypass.on_appended(size);
         self.log_end_offset = end_offset;
         self.check_ends();
         Appended { base_offset, end_offset }
@@ -812,35 +690,20 @@ impl Log {
         self.append_times.forget_before(kept_from.min(self.log_start_offset));
         // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
-        self.corrupt_ranges.retain(|range| range.1 > start || range.1 > drained);
+        self.corrupt_ranges.0.retain(|range| range.1 > start || range.1 > drained);
         self.dirty = true;
     }
 
     /// Drops the segments that lie entirely below the log start offset. Returns their total size in bytes, or `None` if
     /// there were none.
     pub(crate) fn drop_old_segments(&mut self) -> Option<u64> {
-        if !self.is_draining() {
+        if !self.activities.is_draining() {
             self.skip_draining_deleted();
         }
         let removed_bytes = self.segments.remove_first(self.old_segments());
         self.dirty |= removed_bytes.is_some();
-        self.unremoved_bytes += removed_bytes.unwrap_or(0);
+        self.disk_account.on_dropped(removed_bytes.unwrap_or(0));
         removed_bytes
-    }
-
-    /// Returns the size in bytes of the segments that were dropped from the log, but whose files may not have been
-    /// removed from disk yet.
-    pub(crate) fn unremoved_bytes(&self) -> u64 {
-        self.unremoved_bytes
-    }
-
-    /// Records that the files of segments no longer in the log have been deleted (pruned) from disk.
-    ///
-    /// Subtracts `bytes` from the size still awaiting deletion, [`Log::unremoved_bytes`]. Pass the value that this size
-    /// had when the deletion began.
-    pub(crate) fn on_pruned(&mut self, bytes: u64) {
-        // Saturating, because another task may have deleted the same files concurrently.
-        self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
     }
 
     /// Adjusts the ages that time-based retention sees, to correct for a wrong clock.
@@ -852,70 +715,9 @@ impl Log {
         self.tail.map_receive_times(change);
     }
 
-    /// Returns true if the topic's `cleanup.policy` includes `compact`.
-    pub(crate) fn is_compacted(&self) -> bool {
-        self.config.compaction.is_some()
-    }
-
-    /// Returns the offset below which compaction may have removed records.
-    ///
-    /// The result is capped at the end of this log's segments. The cap matters on a follower, which takes the offset
-    /// from its leader and may not have written that far yet.
-    pub(super) fn compacted_end(&self) -> i64 {
-        self.bounds.decided.min(self.drained_end_offset)
-    }
-
-    /// Extends the part of the log that counts as compacted up to offset `end`. Call this before compaction removes any
-    /// record there, as rule K2 in `engine/model/src/compaction.rs` requires.
-    ///
-    /// The log must not be truncated below `end` afterwards. A key could otherwise vanish, with truncation removing its
-    /// latest record and compaction removing its earlier ones.
-    pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
-        assert!(
-            end <= self.last_stable_offset(),
-            "{}: compaction must not go beyond the last stable offset",
-            self.name
-        );
-        let mut holes = self.committed_end();
-        if planted!(HolesAtTheBound) {
-            holes = end;
-        }
-        self.bounds.holes = self.bounds.holes.max(holes);
-        self.bounds.decided = self.bounds.decided.max(end);
-    }
-
-    /// Records the progress of a finished compaction pass:
-    ///
-    /// - `settled`: the offset below which all superseded records have been removed ([`Bounds::settled`]).
-    /// - `clean`: the first dirty offset, where the next pass starts ([`Bounds::clean`]).
-    pub(in crate::log) fn on_compacted(&mut self, settled: i64, clean: i64) {
-        self.bounds = Bounds { settled, clean, ..self.bounds };
-        self.dirty = true;
-    }
-
-    /// Records that compaction has removed tombstones or abort markers, the last one just before `end_offset`.
-    pub(in crate::log) fn on_tombstones_removed(&mut self, end_offset: i64) {
-        self.bounds.tombstones_removed = self.bounds.tombstones_removed.max(end_offset);
-        self.dirty = true;
-    }
-
-    /// Returns true if `segments` are still part of the log and the log is not deleted.
-    pub(in crate::log) fn has_segments(&self, segments: &[Segment]) -> bool {
-        !self.deleted && self.segments.index_of(segments).is_some()
-    }
-
-    /// Replaces the segments `old` with their compacted form `new`, which is `None` if no records remain. Returns false
-    /// if `old` is no longer part of the log.
-    pub(in crate::log) fn replace_segments(&mut self, old: &[Segment], new: Option<Segment>) -> bool {
-        let Some(at) = self.segments.index_of(old).filter(|_| !self.deleted) else { return false };
-        self.segments.replace(at, old, new);
-        self.dirty = true;
-        true
-    }
-
     /// Returns the number of segments that lie entirely below the log start offset.
     fn old_segments(&self) -> usize {
-        self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.is_draining())
+        self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.activities.is_draining())
     }
 
     /// Skips copying (draining) records from the write-ahead journal to a segment, if all of them are deleted. A record
@@ -958,20 +760,10 @@ impl Log {
     /// - The segments cannot be written.
     /// - A compaction or truncation is running.
     pub(crate) fn needs_housekeeping(&self) -> bool {
-        let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0 || self.is_roll_requested;
-        let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.is_bypassing();
+        let has_undrained = self.undrained.bytes() > 0 || self.bypass.extent_bytes() > 0 || self.is_roll_requested;
+        let is_changing =
+            self.activities.is_running(Activity::Compact) || self.activities.is_truncating() || self.bypass.is_active();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
-    }
-
-    /// Returns true if the log is in `list`, one of the core's lists of logs with pending background work.
-    pub(crate) fn is_listed(&self, list: DirtyList) -> bool {
-        self.in_dirty_sets[list as usize]
-    }
-
-    /// Flags this log as being in `list`, one of the core's lists of logs with pending background work. Returns true if
-    /// the flag was not set yet. The caller must then add the log to the list itself.
-    pub(crate) fn join_list(&mut self, list: DirtyList) -> bool {
-        !std::mem::replace(&mut self.in_dirty_sets[list as usize], true)
     }
 
     /// Returns true if this log still has background work pending, and so must stay in the work list `list`.
@@ -983,7 +775,7 @@ impl Log {
             DirtyList::Checkpoint => !self.deleted && (self.is_dirty() || self.needs_housekeeping()),
             DirtyList::Sample => false,
         };
-        self.in_dirty_sets[list as usize] = has_work;
+        self.lists.0[list as usize] = has_work;
         has_work
     }
 
@@ -1046,7 +838,7 @@ impl Log {
             EntryKind::Append | EntryKind::Extent => {}
         }
         let chunk = match entry.kind {
-            EntryKind::Extent => self.bypass_queue().take_durable(entry, file_sequence),
+            EntryKind::Extent => self.bypass.open_queue().take_durable(entry, file_sequence),
             _ => {
                 let Entry { base_offset, end_offset, received_s, .. } = *entry;
                 Chunk { base_offset, end_offset, bytes, file_sequence, received_s }
@@ -1064,7 +856,7 @@ impl Log {
                 "{}: durable entries must have contiguous offsets",
                 self.name
             );
-            self.backlog -= bytes.len();
+            self.bypass.backlog -= bytes.len();
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
             self.forward_copies = 0;
@@ -1083,256 +875,8 @@ impl Log {
     #[cfg(test)]
     pub(crate) fn append_durable(&mut self, entry: &Entry, bytes: Bytes) {
         self.log_end_offset = entry.end_offset;
-        self.backlog += bytes.len();
+        self.bypass.backlog += bytes.len();
         self.on_durable(entry, bytes, 1);
-    }
-
-    /// Returns true if no append is in flight: all appends are durable, and no task is writing any directly to the
-    /// segment. Always true for a deleted log.
-    pub(in crate::log) fn is_quiescent(&self) -> bool {
-        self.deleted || (self.durable_end_offset == self.log_end_offset && !self.is_bypassing())
-    }
-
-    /// Returns the number of times the log has been truncated.
-    pub(crate) fn truncation_count(&self) -> u32 {
-        self.truncations.0
-    }
-
-    /// Returns true while a truncation is in progress, during which appends are not accepted.
-    pub(crate) fn is_truncating(&self) -> bool {
-        self.is_running(Activity::Truncate)
-    }
-
-    /// Returns true if every truncation of this log has been durably recorded in the write-ahead journal, or if the log
-    /// is deleted.
-    pub(in crate::log) fn is_truncation_durable(&self) -> bool {
-        self.deleted || self.truncations.0 == self.truncations.1
-    }
-
-    /// Fails with `InvalidInput` if `at` is below the log start offset or in the compacted part of the log.
-    pub(in crate::log) fn check_truncation_offset(&self, at: i64) -> io::Result<()> {
-        if at < self.pending_start_offset().max(self.bounds.holes) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "cannot truncate below the log start offset or into the compacted part of the log; the log must \
-                 be reset instead",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` unchanged if that batch
-    /// is no longer in memory.
-    pub(in crate::log) fn batch_boundary(&self, offset: i64) -> i64 {
-        self.tail.batch_boundary(offset)
-    }
-
-    /// Records that the excess bytes at the end of segment `name` have been removed from its files.
-    ///
-    /// Excess bytes come from a log truncation, which shortens the segment's metadata at once but its files only later.
-    pub(in crate::log) fn on_excess_removed(&mut self, name: SegmentName) {
-        self.segments.clear_excess(name);
-        self.dirty = true;
-    }
-
-    /// Clears the log's dirty flag, so that the next checkpoint wrongly skips its changes. Used only to inject a
-    /// deliberate bug that the tests must detect.
-    pub(in crate::log) fn skip_next_checkpoint(&mut self) {
-        self.dirty = false;
-    }
-
-    /// Truncates the in-memory log to offset `at`, and returns the new log end offset. Also records the truncation in
-    /// the write-ahead journal, which must have space for it.
-    ///
-    /// `below` describes what remains below `at`. It is needed only if the truncation removes records from segment
-    /// files. These can be cut only between index entries, so the cut may fall before `at`. `below` holds:
-    ///
-    /// - The log's state at the cut.
-    /// - Any batches between the cut and `at`. They must survive, so they are written to the journal again.
-    pub(in crate::log) fn truncate_to(
-        &mut self,
-        journal: &Journal,
-        at: i64,
-        below: Option<(RetainedPrefix, Option<Chunk>)>,
-    ) -> i64 {
-        assert!(
-            self.is_truncating() && self.is_quiescent() && self.is_draining(),
-            "{}: a log must be locked and fully durable when it is truncated",
-            self.name
-        );
-        self.truncations.0 += 1;
-        match below {
-            None => {
-                self.tail.truncate(at);
-                journal.append(self.entry(EntryKind::Truncate, at, at, 0), &[], |_| {});
-                let producers = self.producers.at_drained_end();
-                self.producers.reset_to(producers);
-                self.rebuild_state_to(at);
-            }
-            Some((below, rest)) => {
-                let from = below.at;
-                let end = rest.as_ref().map_or(from, |rest| rest.end_offset);
-                assert!(
-                    from <= end && end <= at,
-                    "a truncation at offset {at} cuts the segments at {from}, but the kept batches end at {end}"
-                );
-                journal.append(self.entry(EntryKind::Truncate, from, end, 0), &[], |_| {});
-                self.truncate_segments(below);
-                if let Some(rest) = rest {
-                    if planted!(RestApart) {
-                        journal.write_group();
-                    }
-                    if !planted!(TruncationDropsWholeRange) {
-                        let entry = self.entry(EntryKind::Append, rest.base_offset, end, rest.received_s);
-                        journal.append(entry, &rest.bytes, |_| {});
-                    }
-                    self.tail.push(Chunk { file_sequence: journal.current_file_sequence(), ..rest });
-                    self.rebuild_state_to(end);
-                }
-            }
-        }
-        self.log_end_offset
-    }
-
-    /// Truncates the log's segment list and other in-memory state to offset `below.at`. `below` describes the segments
-    /// and producer state that remain.
-    pub(in crate::log) fn truncate_segments(&mut self, below: RetainedPrefix) {
-        let RetainedPrefix { at, first_removed, last, mut producers } = below;
-        // The producer snapshot may have been unreadable.
-        producers.revoked = self.producers.revoked_before(at);
-        self.segments.truncate_from(first_removed, last);
-        self.drained_end_offset = at;
-        self.tail = Tail::default();
-        self.producers.reset_to(producers);
-        self.rebuild_state_to(at);
-    }
-
-    /// Rebuilds the leader epoch, producer and transaction state for a log that now ends at offset `end`. It sets the
-    /// log end offset, and then replays the in-memory batches that are not yet in a segment.
-    fn rebuild_state_to(&mut self, end: i64) {
-        (self.log_end_offset, self.durable_end_offset) = (end, end);
-        self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
-        self.corrupt_ranges.retain(|range| range.0 < end);
-        self.corrupt_ranges.last_mut().into_iter().for_each(|last| last.1 = last.1.min(end));
-        self.aborted.clear();
-        let (drained_end, mut undrained) = (self.drained_end_offset, 0);
-        let chunks: Vec<Chunk> = self.tail.from(drained_end).cloned().collect();
-        for batch in chunks.iter().flat_map(|chunk| batches(&chunk.bytes)) {
-            let batch = batch.expect("a journal entry holds whole batches");
-            if batch.base_offset() >= drained_end {
-                if self.corrupt_range_at(batch.base_offset() - 1).is_some() && batch.base_offset() > drained_end {
-                    self.record_lost_batches(batch.base_offset());
-                }
-                self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
-                self.update_producer_state(&batch, batch.base_offset());
-                undrained += batch.total_size();
-            }
-        }
-        if self.corrupt_range_at(end - 1).is_some() && end > drained_end {
-            self.record_lost_batches(end);
-        }
-        self.ending.clear();
-        self.untracked_markers_end = end;
-        self.undrained.sub(self.undrained.bytes());
-        self.undrained.add(undrained);
-        (self.dirty, self.forward_copies) = (true, 0);
-        self.check_ends();
-    }
-
-    /// Empties the log and restarts it at offset `start`, with the leader `epochs`, `producers` and `append_times`
-    /// before that offset.
-    ///
-    /// The log's old entries remain in the write-ahead journal, each tagged with an epoch. This increments that epoch,
-    /// so that crash recovery ignores them once a checkpoint has saved the reset.
-    pub(in crate::log) fn reset(
-        &mut self,
-        start: i64,
-        epochs: LeaderEpochs,
-        producers: ProducerChanges,
-        append_times: &AppendTimes,
-    ) {
-        assert!(
-            self.is_truncating() && self.is_quiescent() && self.is_draining(),
-            "{}: a log must be locked and fully durable when it is reset",
-            self.name
-        );
-        self.owner_epoch += 1;
-        // The new truncation count marks copy-forwards that are still in flight as obsolete.
-        self.truncations = (self.truncations.0 + 1, self.truncations.0 + 1);
-        self.segments.remove_first(self.segments.len());
-        (self.log_start_offset, self.pending_start_offset, self.drained_end_offset) = (start, start, start);
-        (self.tail, self.corrupt_ranges, self.bounds) = Default::default();
-        self.epochs = epochs;
-        self.append_times.reset(append_times, start);
-        self.producers.reset_to(producers);
-        self.suspended = false;
-        self.rebuild_state_to(start);
-    }
-
-    /// Appends batches that startup recovery found in the old write-ahead journal, and that the log's segments did not
-    /// hold at the last checkpoint.
-    ///
-    /// The broker begins a new journal at each startup. The batches are written to that one, `journal`, and count as
-    /// durable once the write completes.
-    pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
-        for batch in batches(bytes) {
-            let batch = batch.expect("recovery returns only complete batches");
-            self.forget_empty_epochs(batch.base_offset());
-            self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
-            if planted!(ForgetProducerState) {
-                continue;
-            }
-            self.update_producer_state(&batch, batch.base_offset());
-        }
-        let entry = self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s);
-        assert_eq!(
-            entry.base_offset, self.log_end_offset,
-            "{}: recovered entries must have contiguous offsets",
-            self.name
-        );
-        self.log_end_offset = entry.end_offset;
-        self.backlog += bytes.len();
-        journal.append(entry, bytes, |_| {});
-    }
-
-    /// Sets the log's owner epoch, a number that must increase at each broker startup.
-    ///
-    /// The log's entries in the write-ahead journal are tagged with it, so that crash recovery can recognize entries
-    /// from earlier runs.
-    pub(crate) fn set_owner_epoch(&mut self, owner_epoch: u64) {
-        assert!(
-            owner_epoch > self.owner_epoch,
-            "the epoch stamped on a log's journal entries must increase at each startup"
-        );
-        self.owner_epoch = owner_epoch;
-        self.dirty = true;
-    }
-
-    /// Marks the offsets from the log end up to `end` as lost to corruption, and advances the log end past them.
-    pub(crate) fn mark_corrupt(&mut self, end: i64) {
-        if end > self.log_end_offset {
-            self.corrupt_ranges.push((self.log_end_offset, end));
-            self.record_lost_batches(end);
-            self.log_end_offset = end;
-            self.durable_end_offset = end;
-            self.dirty = true;
-            self.check_ends();
-        }
-    }
-
-    /// Stops accepting produce requests, because recovery could not verify where the log ends.
-    pub(crate) fn suspend(&mut self) {
-        self.suspended = true;
-        self.dirty = true;
-    }
-
-    /// Makes the log writable again, after an operator has accepted that it may have lost records. Appends continue at
-    /// the last known log end offset.
-    ///
-    /// A log rejects produce requests if crash recovery could not verify where it ends.
-    pub(crate) fn accept_loss(&mut self) {
-        self.suspended = false;
-        self.dirty = true;
     }
 
     /// Updates the log's offsets, indexes and producer state after the batches in `chunks` have been written to the
@@ -1382,7 +926,7 @@ impl Log {
             producers: self.producers.changes(all_producers),
             // Keep the epoch that covers the log start offset, even if all its records are deleted.
             epochs: self.epochs.before(self.drained_end_offset.max(self.log_start_offset + 1)),
-            corrupt_ranges: self.corrupt_ranges.clone(),
+            corrupt_ranges: self.corrupt_ranges.0.clone(),
             suspended: self.suspended,
             committed: StoredWatermark {
                 high_watermark: self.committed.high_watermark.min(self.durable_end_offset),
@@ -1416,16 +960,10 @@ impl Log {
         self.tail.len_in(memory, end_offset).filter(|_| end_offset > self.drained_end_offset)
     }
 
-    /// Gives the in-memory run of batches that ends at `end_offset` its own allocation, so that the larger buffer that
-    /// held it can be freed. Returns the memory address of the copy.
-    pub(super) fn copy_out(&mut self, end_offset: i64) -> usize {
-        self.tail.copy_out(end_offset)
-    }
-
     /// Updates the counter of bytes that are queued to bypass the write-ahead journal and go directly to a segment.
     /// Call this whenever the log's queue of such batches changes.
     pub(super) fn update_bypass_bytes(&mut self) {
-        self.undrained.set_direct(self.direct.as_ref().map_or(0, |queue| queue.bytes()));
+        self.undrained.set_direct(self.bypass.queued_bytes());
     }
 
     /// Evicts the batches below `offset` from memory, except those not yet written to a segment.

@@ -14,10 +14,12 @@
 
 pub(crate) mod activity;
 pub(crate) mod config;
+mod corrupt_ranges;
 pub(crate) mod direct;
 pub mod directory;
 pub(crate) mod drain;
-mod lag;
+pub(crate) mod gaps;
+pub(crate) mod lag;
 mod log;
 pub(crate) mod open_files;
 pub(crate) mod reader;

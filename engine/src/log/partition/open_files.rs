@@ -131,7 +131,10 @@ impl OpenFileSlots {
     /// If flushing the other log's segment fails. The caller gets that error because a failed flush can affect other
     /// files too.
     pub(super) async fn acquire(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
-        assert!(log.borrow().is_draining(), "a log must lock its segment files before opening its active segment");
+        assert!(
+            log.borrow().activities.is_draining(),
+            "a log must lock its segment files before opening its active segment"
+        );
         drop(log.borrow_mut().segments.slot.take());
         loop {
             if self.occupied() < self.0.max_slots && self.has_memory(io.now()) {
@@ -168,7 +171,7 @@ impl OpenFileSlots {
         occupied
             .values()
             .filter_map(|occupied| occupied.log.upgrade())
-            .find(|log| log.borrow().may_begin(Activity::Close))
+            .find(|log| log.borrow().activities.may_begin(Activity::Close))
     }
 }
 

@@ -336,12 +336,12 @@ async fn read_with(
         }
         let visible_end = {
             let log = log.borrow();
-            if log.corrupt_range_at(offset).is_some() {
+            if log.corrupt_ranges.at(offset).is_some() {
                 return Ok(ReadOutcome::Corrupt);
             }
             // Stop before a corrupt range, so that the next read reports it. A gap in the response would look like
             // compaction.
-            let visible_end = end_offset.min(log.next_corrupt_offset(offset));
+            let visible_end = end_offset.min(log.corrupt_ranges.next_after(offset));
             // The tail may still hold records that compaction removed: deleted values, or aborted ones that no index
             // lists any more.
             let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
@@ -730,7 +730,7 @@ pub(crate) async fn find_by_time(
 /// # Errors
 /// On resource exhaustion or a disk failure.
 pub(crate) async fn end_of_corruption(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
-    if let Some((_, end)) = log.borrow().corrupt_range_at(offset) {
+    if let Some((_, end)) = log.borrow().corrupt_ranges.at(offset) {
         return Ok(end);
     }
     let _permit = opened.permit_for(io, log).await?;

@@ -30,6 +30,11 @@ pub(crate) enum RemoteConflict {
 }
 
 impl Log {
+    /// Returns the log together with its remote tier.
+    pub(crate) fn tiers(&self) -> Tiers<'_> {
+        Tiers { log: self }
+    }
+
     /// Returns the offsets of the remote tier. They are all 0 if the partition has never had one.
     pub(crate) fn remote(&self) -> RemoteRange {
         self.remote.as_deref().copied().unwrap_or_default()
@@ -45,80 +50,90 @@ impl Log {
         self.config.tiering.is_some()
     }
 
-    /// Returns true if the remote tier has records, and no offset is missing between them and the local ones.
-    pub(crate) fn has_remote_records(&self) -> bool {
-        let RemoteRange { start, end, .. } = self.remote();
-        start < end && self.log_start_offset() <= end
-    }
-
     /// Returns the log start offset that clients see, over both tiers.
     pub(crate) fn earliest_offset(&self) -> i64 {
         let start = self.remote().start;
-        if self.has_remote_records() { start } else { start.max(self.log_start_offset()) }
+        if self.tiers().has_remote_records() { start } else { start.max(self.log_start_offset()) }
+    }
+}
+
+/// Decides which records of a log are read from the remote tier, uploaded or evicted.
+#[derive(Clone, Copy)]
+pub(crate) struct Tiers<'a> {
+    log: &'a Log,
+}
+
+impl Tiers<'_> {
+    /// Returns true if the remote tier has records, and no offset is missing between them and the local ones.
+    pub(crate) fn has_remote_records(self) -> bool {
+        let RemoteRange { start, end, .. } = self.log.remote();
+        start < end && self.log.log_start_offset() <= end
     }
 
     /// Returns true if `offset` can be read only from the remote tier.
-    pub(crate) fn is_remote(&self, offset: i64) -> bool {
-        (self.earliest_offset()..self.log_start_offset()).contains(&offset)
+    pub(crate) fn is_remote(self, offset: i64) -> bool {
+        (self.log.earliest_offset()..self.log.log_start_offset()).contains(&offset)
     }
 
     /// Returns the offset up to which the local start may advance without losing a record (TS10).
     ///
     /// Equal leader epochs prove that the store has the same records as this log, however stale the metadata is.
-    pub(crate) fn evictable_end(&self) -> i64 {
-        let RemoteRange { start, end, end_epoch, is_frozen } = self.remote();
-        let is_same = end <= self.committed_end() && self.leader_epochs().epoch_of(end - 1) == Some(end_epoch);
+    pub(crate) fn evictable_end(self) -> i64 {
+        let RemoteRange { start, end, end_epoch, is_frozen } = self.log.remote();
+        let is_same = end <= self.log.committed_end() && self.log.leader_epochs().epoch_of(end - 1) == Some(end_epoch);
         if start < end && is_same && (!is_frozen || planted!(EvictsWhileFrozen)) { end } else { 0 }
     }
 
     /// Returns the first offset that the next upload must cover.
-    pub(crate) fn upload_start(&self) -> i64 {
-        self.pending_start_offset().max(self.remote().start).max(self.remote().end)
+    pub(crate) fn upload_start(self) -> i64 {
+        self.log.pending_start_offset().max(self.log.remote().start).max(self.log.remote().end)
     }
 
     /// Returns the offset up to which records may be uploaded: all transactions below it are decided (TS8).
-    pub(crate) fn uploadable_end(&self) -> i64 {
+    pub(crate) fn uploadable_end(self) -> i64 {
         if planted!(UploadsOpenTransactions) {
-            return self.committed_end();
+            return self.log.committed_end();
         }
-        self.last_stable_offset()
+        self.log.last_stable_offset()
     }
 
     /// Returns the size of the records that only the local tier has. A segment that is partly uploaded does not count,
     /// so that retention counts no byte twice.
-    pub(crate) fn local_only_bytes(&self) -> u64 {
-        let end = if planted!(TiersCountedTwice) { 0 } else { self.remote().end };
-        let segments = self.segments.iter().filter(|segment| segment.base_offset >= end).map(|segment| segment.size);
-        segments.sum::<u64>() + if self.drained_end_offset >= end { self.undrained_bytes() as u64 } else { 0 }
+    pub(crate) fn local_only_bytes(self) -> u64 {
+        let end = if planted!(TiersCountedTwice) { 0 } else { self.log.remote().end };
+        let segments =
+            self.log.segments.iter().filter(|segment| segment.base_offset >= end).map(|segment| segment.size);
+        segments.sum::<u64>() + if self.log.drained_end_offset >= end { self.log.undrained_bytes() as u64 } else { 0 }
     }
 
     /// Returns true if writing the batches that are only in the journal would seal a segment of a tiered log (TS9).
-    pub(crate) fn would_drain_seal(&self) -> bool {
-        let active = || self.segments.last().filter(|segment| !segment.sealed).map_or(0, |segment| segment.size);
-        let undrained = self.undrained_bytes() as u64;
-        self.is_tiered() && undrained > 0 && active() + undrained > self.config.segment_bytes
+    fn would_drain_seal(self) -> bool {
+        let active = || self.log.segments.last().filter(|segment| !segment.sealed).map_or(0, |segment| segment.size);
+        let undrained = self.log.undrained_bytes() as u64;
+        self.log.is_tiered() && undrained > 0 && active() + undrained > self.log.config.segment_bytes
     }
 
     /// Returns why this log may not be led, if it does not continue the remote tier. `unclean_epoch` is the leader
     /// epoch of the last unclean election.
-    pub(crate) fn remote_conflict(&self, unclean_epoch: i32) -> Option<RemoteConflict> {
-        self.conflict_with(self.remote(), unclean_epoch)
+    pub(crate) fn remote_conflict(self, unclean_epoch: i32) -> Option<RemoteConflict> {
+        self.conflict_with(self.log.remote(), unclean_epoch)
     }
 
-    /// Like [`Log::remote_conflict`], for a remote tier with the offsets `range`.
-    pub(crate) fn conflict_with(&self, range: RemoteRange, unclean_epoch: i32) -> Option<RemoteConflict> {
+    /// Like [`Self::remote_conflict`], for a remote tier with the offsets `range`.
+    pub(crate) fn conflict_with(self, range: RemoteRange, unclean_epoch: i32) -> Option<RemoteConflict> {
         let RemoteRange { start, end, end_epoch, .. } = range;
         if planted!(NoFloorWithoutObjects) && start >= end {
             return None;
         }
-        if self.log_end_offset() < start.max(end) {
+        if self.log.log_end_offset() < start.max(end) {
             return Some(RemoteConflict::MustResume(start.max(end)));
         }
         if planted!(RemoteMatchByOffset) {
             return None;
         }
-        let differs =
-            start < end && self.log_start_offset() < end && self.leader_epochs().epoch_of(end - 1) != Some(end_epoch);
+        let differs = start < end
+            && self.log.log_start_offset() < end
+            && self.log.leader_epochs().epoch_of(end - 1) != Some(end_epoch);
         differs.then_some(if unclean_epoch > end_epoch {
             RemoteConflict::MustResume(end)
         } else {
@@ -128,14 +143,30 @@ impl Log {
 
     /// Returns the producers with an open transaction that began below the remote end, each with the offset of its last
     /// record. This log may have lost their markers; only the manifest can tell (TS17).
-    pub(crate) fn open_below_remote_end(&self) -> Vec<(ActiveProducer, i64)> {
-        let end = if self.has_remote_records() { self.remote().end } else { 0 };
-        self.producers.open_since(self.bounds.decided..end)
+    pub(crate) fn open_below_remote_end(self) -> Vec<(ActiveProducer, i64)> {
+        let end = if self.has_remote_records() { self.log.remote().end } else { 0 };
+        self.log.producers.open_since(self.log.bounds.decided..end)
     }
 
     /// Returns true if this log has the batch that was written at `offset` in the leader epoch `epoch`, or had it
     /// before an eviction. It then also has all earlier batches of that leader's log.
-    pub(crate) fn has_batch_of(&self, offset: i64, epoch: i32) -> bool {
-        offset < self.log_end_offset() && self.leader_epochs().epoch_of(offset) == Some(epoch)
+    pub(crate) fn has_batch_of(self, offset: i64, epoch: i32) -> bool {
+        offset < self.log.log_end_offset() && self.log.leader_epochs().epoch_of(offset) == Some(epoch)
+    }
+
+    /// Returns true if the log is tiered, and its uploads are neither disabled nor frozen.
+    pub(crate) fn may_upload(self) -> bool {
+        self.log.config().tiering.is_some_and(|tiering| !tiering.is_copy_disabled) && !self.log.remote().is_frozen
+    }
+
+    /// Returns the end of the records that a replica is waiting to evict, if they are not uploaded yet.
+    pub(crate) fn expedited_end(self) -> Option<i64> {
+        Some(self.log.expedited_end.min(self.log.log_end_offset()))
+            .filter(|end| *end > self.upload_start() && self.may_upload())
+    }
+
+    /// Returns true if the next drain would seal a segment that can then be uploaded.
+    pub(crate) fn is_drain_due_for_upload(self) -> bool {
+        self.log.is_roll_requested || self.would_drain_seal()
     }
 }

@@ -13,7 +13,7 @@ use super::tail::Tail;
 use crate::log::journal::Journal;
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::record::BatchBuilder;
-use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
+use crate::record::batch::BatchView;
 use crate::record::crc;
 
 /// Byte range of the CRC in a batch header. The CRC covers everything after it.
@@ -35,43 +35,12 @@ impl Log {
         let Range { start, end } = offsets;
         let source = match start < self.durable_end_offset() {
             true => {
-                Some(&self.tail).filter(|_| start >= self.compacted_end() && self.corrupt_range_at(start).is_none())
+                Some(&self.tail).filter(|_| start >= self.compacted_end() && self.corrupt_ranges.at(start).is_none())
             }
             false => self.unflushed.as_ref(),
         };
-        let read = |source: &Tail| source.read(start, end.min(self.next_corrupt_offset(start)), max_bytes, true);
+        let read = |source: &Tail| source.read(start, end.min(self.corrupt_ranges.next_after(start)), max_bytes, true);
         source.and_then(read).filter(|chunks| !chunks.is_empty())
-    }
-
-    /// Returns the log end offset that a follower will have after it appends `chunks`. These are the batches that the
-    /// leader read for the range `offsets`.
-    ///
-    /// Returns `None` if batches are missing from `chunks`. An offset gap in the compacted part of the log is normal
-    /// and does not count as missing.
-    pub(crate) fn covered_end_offset(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
-        let mut end = offsets.start;
-        for batch in chunks.iter().flat_map(|chunk| batches(chunk)) {
-            let batch = batch.ok().filter(|batch| batch.base_offset() <= end.max(self.bounds.holes))?;
-            end = batch.last_offset() + 1;
-        }
-        if chunks.is_empty() { Some(offsets.end).filter(|end| *end <= self.bounds.holes) } else { Some(end) }
-    }
-
-    /// Returns where the gap ends if a read of `offsets` finds no batch: compaction has then removed all records from
-    /// the start of `offsets` up to the result. Returns `None` if an empty read would not prove that. Call this before
-    /// the read, because compaction may advance during it.
-    pub(crate) fn end_of_gap_if_empty(&self, offsets: Range<i64>) -> Option<i64> {
-        let end = self.compacted_end();
-        (offsets.start < end && end <= offsets.end.min(self.next_corrupt_offset(offsets.start))).then_some(end)
-    }
-
-    /// Builds an empty batch that moves a consumer over a compaction gap to `end`. It has the leader epoch of the
-    /// removed record before `end`, because consumers validate their position against that epoch (KIP-320).
-    pub(crate) fn gap_batch(&self, end: i64) -> Bytes {
-        let mut batch = filler(1);
-        set_base_offset(&mut batch, end - 1);
-        set_leader_epoch(&mut batch, self.leader_epochs().epoch_of(end - 1).unwrap_or(-1));
-        batch.into()
     }
 
     /// Appends a batch from the leader. The batch must start at the log end offset, and the journal must have capacity
@@ -113,9 +82,10 @@ impl Log {
     /// there is none. Ignores records below the log start offset.
     pub(crate) fn first_corrupt_offset(&self) -> Option<i64> {
         let start = self.log_start_offset();
-        self.corrupt_range_at(start)
+        self.corrupt_ranges
+            .at(start)
             .map(|_| start)
-            .or(Some(self.next_corrupt_offset(start)).filter(|at| *at < i64::MAX))
+            .or(Some(self.corrupt_ranges.next_after(start)).filter(|at| *at < i64::MAX))
     }
 }
 

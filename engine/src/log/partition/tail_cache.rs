@@ -254,7 +254,7 @@ impl TailCache {
         for chunk_ref in &mut held.chunks {
             let log =
                 log_of(chunk_ref.id).expect("a log with cached batches awaiting a segment write must still exist");
-            chunk_ref.copy = Some(log.borrow_mut().copy_out(chunk_ref.end_offset));
+            chunk_ref.copy = Some(log.borrow_mut().tail.copy_out(chunk_ref.end_offset));
         }
         self.enqueue(CachedBuffer { memory: 0..0, block: None, bytes, largest: None, ..held });
     }

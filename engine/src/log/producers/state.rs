@@ -317,7 +317,7 @@ impl ProducerStates {
 
     /// Charges this partition's producer state to the budget `memory` instead of its current one. Evicts producers if
     /// that puts `memory` over its limit.
-    pub(in crate::log) fn count_in(&mut self, memory: &ProducerMemory) {
+    pub(crate) fn count_in(&mut self, memory: &ProducerMemory) {
         for slot in self.states.borrow().slots.values() {
             self.memory.unregister(slot.lru_handle, slot.bytes());
         }

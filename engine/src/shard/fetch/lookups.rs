@@ -180,7 +180,7 @@ impl Fetcher {
             // Neither search has covered the records that were evicted in the meantime, and the record with the
             // greatest timestamp may have been deleted.
             let is_target_deleted = timestamp == MAX_TIMESTAMP && log.borrow().earliest_offset() != start;
-            if !log.borrow().is_remote(local_start) && !is_target_deleted {
+            if !log.borrow().tiers().is_remote(local_start) && !is_target_deleted {
                 return Ok(found);
             }
         }

@@ -13,6 +13,7 @@ use super::Fetcher;
 use crate::io::YieldBudget;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
+use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
@@ -151,7 +152,7 @@ impl Fetcher {
             // The deleted records of an internal topic are a gap; see `Partition::visible_start`.
             let offset = if is_internal { requested.max(log.borrow().log_start_offset()) } else { requested };
             let from = &ReadFrom { offset, ..*from };
-            if planted!(RemoteReadSkips) && log.borrow().is_remote(from.offset) {
+            if planted!(RemoteReadSkips) && log.borrow().tiers().is_remote(from.offset) {
                 let start = log.borrow().log_start_offset();
                 if let Ok(ReadOutcome::Batches(records)) =
                     self.read_log_at_low_priority(&log, start, bound, max_bytes, true).await
@@ -161,16 +162,18 @@ impl Fetcher {
             }
             let bounds =
                 ReadBounds { offset, end_offset: bound, max_bytes, at_least_one, wait_policy: WaitPolicy::Brief };
-            if log.borrow().is_remote(from.offset) {
+            if log.borrow().tiers().is_remote(from.offset) {
                 return self.read_remote(from.id, bounds, read_committed, frame);
             }
-            let removed_below = log.borrow().tombstones_removed_below();
-            let gap_end = log.borrow().end_of_gap_if_empty(from.offset..bound);
+            let removed_below = log.borrow().bounds().tombstones_removed;
+            let gap_end = gaps::end_of_gap_if_empty(&log.borrow(), from.offset..bound);
             let gap_end = gap_end.or(Some(offset.min(bound)).filter(|end| *end > requested));
             let found = self.read_within(&log, bounds).await;
             match self.check_read_still_valid(&log, epoch, from.offset) {
                 // The records were evicted, or replaced by a coordinator's snapshot, during the read.
-                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().is_remote(from.offset) => continue,
+                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().tiers().is_remote(from.offset) => {
+                    continue;
+                }
                 Some(error) => return ReadPart::rejected(error),
                 None => {}
             }
@@ -183,7 +186,7 @@ impl Fetcher {
             };
             // A consumer advances only over batches, so it would stay below the end offset that the broker reports.
             if let Some(end) = gap_end.filter(|_| records.is_empty()) {
-                let batch = log.borrow().gap_batch(end);
+                let batch = gaps::gap_batch(&log.borrow(), end);
                 return match at_least_one || batch.len() <= max_bytes {
                     true => ReadPart { records: vec![batch], ..frame },
                     false => ReadPart { exceeds_limit: true, ..frame },
@@ -195,15 +198,17 @@ impl Fetcher {
             };
             match self.check_read_still_valid(&log, epoch, from.offset) {
                 // The records were evicted, or replaced by a coordinator's snapshot, during the read.
-                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().is_remote(from.offset) => continue,
+                Some(ErrorCode::OffsetOutOfRange) if is_internal || log.borrow().tiers().is_remote(from.offset) => {
+                    continue;
+                }
                 Some(error) => return ReadPart::rejected(error),
                 None => {}
             }
             // Read again if compaction removed abort information for this range meanwhile: the aborted records were
             // removed with it.
             if !read_committed
-                || log.borrow().tombstones_removed_below() == removed_below
-                || from.offset >= log.borrow().tombstones_removed_below()
+                || log.borrow().bounds().tombstones_removed == removed_below
+                || from.offset >= log.borrow().bounds().tombstones_removed
             {
                 return part;
             }
@@ -245,7 +250,7 @@ impl Fetcher {
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
         let is_valid = || self.context.leads_in(id) == Some(leader_epoch) && offset <= log.borrow().log_start_offset();
         is_valid().then_some(())?;
-        if !log.borrow().has_remote_records() {
+        if !log.borrow().tiers().has_remote_records() {
             return Some(LogState::after_deletion(&mut log.borrow_mut(), offset).encode());
         }
         let state = LogState::at(&self.context.io, &self.store.open_segments, &log, offset).await;

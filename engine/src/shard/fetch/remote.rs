@@ -63,7 +63,11 @@ impl Fetcher {
 
     /// Returns true if `offset` of the partition can be read only from the remote tier.
     pub(in crate::shard) fn is_remote(&self, id: PartitionId, offset: i64) -> bool {
-        self.context.partitions.borrow().get(&id).is_some_and(|partition| partition.log.borrow().is_remote(offset))
+        self.context
+            .partitions
+            .borrow()
+            .get(&id)
+            .is_some_and(|partition| partition.log.borrow().tiers().is_remote(offset))
     }
 
     /// Completes `pending` when the load of one of `offsets` has ended.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use crate::io::fault::DiskFault;
 use crate::io::{Instant, YieldBudget};
 use crate::limits::{MAX_CLEANED_BATCH_BYTES, MIN_CLEANED_BATCH_BYTES};
+use crate::log::maintenance::cleaner;
 use crate::log::maintenance::cleaner::{
     CleanerContext, CompactionPass, CompactionPlan, CompactionStats, ThrottleInputs,
 };
@@ -95,7 +96,7 @@ impl Compactor {
             let Some((log, plan)) = self.plan_pass(id).filter(|_| !self.context.is_shutting_down()) else { continue };
             ran_pass = true;
             if let Err(error) = self.compact(&log, plan).await {
-                if log.borrow().should_cancel_compaction() || self.context.is_shutting_down() {
+                if cleaner::should_cancel_compaction(&log.borrow()) || self.context.is_shutting_down() {
                     continue;
                 }
                 tracing::error!(
@@ -117,7 +118,7 @@ impl Compactor {
             yield_budget.spend(1).await;
             let log = log.borrow();
             if log.is_compacted() && !uncleanable.contains_key(&log.id) {
-                blocked += usize::from(log.is_compaction_blocked());
+                blocked += usize::from(cleaner::is_compaction_blocked(&log));
                 dirty.extend(self.plan_pass(log.id).map(|(_, plan)| (plan.dirty_ratio, log.id)));
             }
         }
@@ -131,7 +132,7 @@ impl Compactor {
         // Use only trusted time: a wrong clock could remove tombstones too early.
         let now_ms = self.context.steady_clock.trusted_now_ms(&self.context.io)?;
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
-        let plan = log.borrow().plan_compaction(now_ms)?;
+        let plan = cleaner::plan_compaction(&log.borrow(), now_ms)?;
         Some((log, plan))
     }
 
@@ -146,7 +147,7 @@ impl Compactor {
                 max_bytes_per_second: rate.unwrap_or(f64::MAX),
                 journal_bytes: self.context.journal.written_bytes(),
                 dirtied_bytes: self.dirtied_bytes.get(),
-                is_cancelled: self.context.is_shutting_down() || log.borrow().should_cancel_compaction(),
+                is_cancelled: self.context.is_shutting_down() || cleaner::should_cancel_compaction(&log.borrow()),
             }
         };
         let max_bytes = self.context.memory_budget.limit(Memory::Compaction);

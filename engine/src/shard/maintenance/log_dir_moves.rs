@@ -95,6 +95,13 @@ impl Moves {
         }
     }
 
+    /// Checks that `bytes` fit into the data directory `to`, without deletions for `--max-disk`. A size limit never
+    /// deletes for a temporary copy, but must hold it.
+    async fn check_space(&self, to: usize, bytes: u64) -> io::Result<()> {
+        let max_used_of = |size| self.max_disk.map_or(size, |limit| limit.low_water_of(size));
+        self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, bytes, max_used_of).await
+    }
+
     /// True while a log is switching to its new directory. A clean shutdown must wait for the switch.
     pub(in crate::shard) fn is_finishing(&self) -> bool {
         self.finishing.get().is_some()
@@ -145,11 +152,7 @@ impl Moves {
         }
         if current_dir != to {
             let size = self.log_size(id).map_or(0, |size| size.bytes);
-            self.store
-                .data_dirs
-                .check_space(&self.context.io, &self.store.trash, to, size, self.max_disk)
-                .await
-                .map_err(failed)?;
+            self.check_space(to, size).await.map_err(failed)?;
             let dir = self.store.data_dirs.path(to);
             match self.context.io.create_dir(&dir.join(staging_name(id))).await {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(failed(error)),
@@ -315,7 +318,7 @@ impl Moves {
         // Begin before checking for space, because this deletes the files left by an earlier attempt.
         let mut relocation = Relocation::begin(context, log.clone(), self.store.data_dirs.path(to)).await?;
         let size = log.borrow().size_bytes();
-        self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, size, self.max_disk).await?;
+        self.check_space(to, size).await?;
         for tries in 0.. {
             self.copy_bulk(&mut relocation, log, id, (number, to)).await?;
             if self.context.is_shutting_down() {
@@ -393,7 +396,7 @@ impl Moves {
             self.store.data_dirs.set_staged_bytes(to, relocation.copied().0);
             // Check again, because producers and other cores' moves also fill the destination disk.
             let remaining = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
-            self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, remaining, self.max_disk).await?;
+            self.check_space(to, remaining).await?;
             self.context.io.yield_now().await;
             self.context.rate_limiters.log_dir_moves.acquire(&self.context.io, copied, rate).await;
         }

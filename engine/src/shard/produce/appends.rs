@@ -70,7 +70,7 @@ impl Shard {
         if !self.health.accepts_appends() || partition.log.borrow().is_broken() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if partition.log.borrow().is_truncating() || !partition.is_active_leader() {
+        if partition.log.borrow().activities.is_truncating() || !partition.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         if acks == -1 && !partition.has_enough_replicas() {
@@ -126,7 +126,7 @@ impl Shard {
             for (entry, bytes) in durable.group.payloads() {
                 let Some(partition) = partitions.get_mut(&entry.id) else { continue };
                 let mut log = partition.log.borrow_mut();
-                let extent_block = log.next_extent_block().filter(|_| entry.kind == EntryKind::Extent);
+                let extent_block = log.bypass.next_extent_block().filter(|_| entry.kind == EntryKind::Extent);
                 let bytes = log.on_durable(entry, bytes, durable.file_sequence);
                 self.store.dirty_logs.mark_dirty(&partition.log, &mut log);
                 if let Some(block) = extent_block {

@@ -45,7 +45,7 @@ impl Shard {
     pub(super) fn try_admit(&self, id: PartitionId, size: usize) -> bool {
         let has_capacity = size <= self.context.max_batch_bytes
             && self.context.partitions.borrow().get(&id).is_some_and(|partition| {
-                partition.data_dir().has_quota(size) && partition.log.borrow().has_bypass_capacity()
+                partition.data_dir().has_quota(size) && partition.log.borrow().bypass.has_capacity()
             })
             && self.context.journal.has_capacity(size)
             && self.store.tails.has_memory();
@@ -129,7 +129,7 @@ impl Shard {
         // Earlier batches of this partition may still be waiting for a direct segment write.
         let has_direct_capacity = || {
             let partitions = self.context.partitions.borrow();
-            partitions.get(&id).is_none_or(|partition| partition.log.borrow().has_bypass_capacity())
+            partitions.get(&id).is_none_or(|partition| partition.log.borrow().bypass.has_capacity())
         };
         if !has_direct_capacity() {
             self.wait_or_reject(id, self.store.drained.wait_until(|| has_direct_capacity().then_some(())), deadline)

@@ -219,7 +219,7 @@ impl Shard {
                 self.delete_before(&mut log, append.log_start);
                 return NextStep::Respond(append.rejected(AppendError::Storage));
             }
-            match is_limited_copy.then(|| assignment.admit_copy(size as u64, log.unflushed_bytes())) {
+            match is_limited_copy.then(|| assignment.admit_copy(size as u64, log.bypass.unflushed_bytes())) {
                 None | Some(CopyAdmission::Allowed) => {}
                 Some(CopyAdmission::AfterNextGrant) => return NextStep::AwaitGrant,
                 Some(CopyAdmission::Paused) => {
@@ -228,7 +228,7 @@ impl Shard {
                 }
             }
             let has_space = is_full || assignment.has_quota(size) && self.store.tails.has_memory();
-            if !(has_space && self.context.journal.has_capacity(size) && log.has_bypass_capacity()) {
+            if !(has_space && self.context.journal.has_capacity(size) && log.bypass.has_capacity()) {
                 return if is_full {
                     NextStep::Respond(append.rejected(AppendError::NotReady))
                 } else {

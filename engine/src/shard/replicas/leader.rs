@@ -20,6 +20,8 @@ use super::throttles::{Backlog, Credit, Throttles, follower_rate, leader_rate, m
 use super::view;
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
+use crate::log::maintenance::retention;
+use crate::log::partition::gaps;
 use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::record::batch::batches;
@@ -172,7 +174,8 @@ impl Shard {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id).expect("a partition with batches to send must exist");
         let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
-        let end = if offsets.is_empty() { offsets.end } else { log.covered_end_offset(offsets.clone(), &chunks)? };
+        let end =
+            if offsets.is_empty() { offsets.end } else { gaps::covered_end_offset(&log, offsets.clone(), &chunks)? };
         let replica =
             &mut partition.replicated.as_mut().expect("a leader partition must have replication state").replica;
         let first =
@@ -181,7 +184,11 @@ impl Shard {
         // Unflushed batches are new, so the usual append needs no clock reading.
         let (age_ms, append_ages) = match !offsets.is_empty() && end <= log.durable_end_offset() {
             true => (
-                log.min_age_ms(offsets.start..end, self.context.steady_clock.earliest_now_ms(&self.context.io)),
+                retention::min_age_ms(
+                    &log,
+                    offsets.start..end,
+                    self.context.steady_clock.earliest_now_ms(&self.context.io),
+                ),
                 append_ages(log.append_times_for_follower(offsets.start..end), self.context.io.wall_clock_ms()),
             ),
             false => (0, Vec::new()),

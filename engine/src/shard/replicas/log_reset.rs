@@ -139,7 +139,8 @@ impl Shard {
                 let (image, start) = (self.context.image(), pointer.start.max(pointer.end));
                 let partition =
                     image.partition(id.topic_id, id.partition).filter(|it| it.leader == self.context.settings.node_id);
-                let conflict = partition.and_then(|partition| log.borrow().remote_conflict(partition.unclean_epoch));
+                let conflict =
+                    partition.and_then(|partition| log.borrow().tiers().remote_conflict(partition.unclean_epoch));
                 if conflict != Some(RemoteConflict::MustResume(start)) || self.remote.pointer(id) != pointer {
                     return Ok(());
                 }
@@ -172,11 +173,11 @@ impl Shard {
 
     /// Makes a single node lead a partition whose log is behind its remote tier, as after a loss of data (TS16).
     pub(in crate::shard) async fn resume_single_node(self: Rc<Shard>, id: PartitionId, log: SharedLog) {
-        while !log.borrow().is_deleted() && log.borrow().remote_conflict(NO_EPOCH).is_some() {
+        while !log.borrow().is_deleted() && log.borrow().tiers().remote_conflict(NO_EPOCH).is_some() {
             if let Err(error) = self.reset_log(&log, LogReset::FromStore, true).await {
                 tracing::error!(partition = %log.borrow().name, "the partition is offline until its remote tier can be read: {error}");
             }
-            if log.borrow().remote_conflict(NO_EPOCH).is_some() {
+            if log.borrow().tiers().remote_conflict(NO_EPOCH).is_some() {
                 self.context.io.sleep(RETRY_DELAY).await;
             }
         }

@@ -11,7 +11,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::max_disk::MaxDisk;
 use crate::io::Io;
 use crate::limits::disk_full_threshold;
 use crate::log::segment::trash::Trash;
@@ -256,8 +255,7 @@ impl DataDirs {
 
     /// Checks that a partition of size `bytes` fits into the data directory with index `number`.
     ///
-    /// `limit` is an optional cap on disk usage, which the broker enforces by deleting old segments. The partition must
-    /// fit without triggering such deletions. A size limit never deletes for a temporary copy, but must hold it.
+    /// `max_used_of` returns the usage in bytes that a filesystem of the given size may reach.
     ///
     /// # Errors
     /// `ENOSPC` if it does not fit, or the error from querying the free space.
@@ -267,13 +265,13 @@ impl DataDirs {
         trash: &Trash,
         number: usize,
         bytes: u64,
-        limit: Option<MaxDisk>,
+        max_used_of: impl FnOnce(u64) -> u64,
     ) -> io::Result<()> {
         let mut space = io.disk_space(self.path(number)).await?;
         // Deleted files are freed at once when their space is needed.
         space.bytes_available += trash.bytes_in(&[number]);
         let used = space.bytes.saturating_sub(space.bytes_available);
-        let max_used = limit.map_or(space.bytes, |limit| limit.low_water_of(space.bytes));
+        let max_used = max_used_of(space.bytes);
         let available = max_used.saturating_sub(used).min(space.bytes_available);
         match available >= bytes + disk_full_threshold(space.bytes) && self.below_max_disk.get() >= bytes {
             true => Ok(()),

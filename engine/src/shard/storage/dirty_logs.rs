@@ -41,7 +41,7 @@ impl DirtyLogs {
     /// borrowed contents of `shared`.
     pub(crate) fn mark_dirty(&self, shared: &SharedLog, log: &mut Log) {
         for (index, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
-            if log.join_list(index) {
+            if log.lists.join(index) {
                 list.borrow_mut().push(shared.clone());
             }
         }
@@ -50,7 +50,7 @@ impl DirtyLogs {
 
     /// Marks a log as changed for the metrics only.
     pub(crate) fn request_sample(&self, log: &mut Log) {
-        if log.join_list(DirtyList::Sample) {
+        if log.lists.join(DirtyList::Sample) {
             self.unsampled.borrow_mut().push_back(log.id);
         }
     }
@@ -79,11 +79,12 @@ impl DirtyLogs {
 
     /// Updates the total size of the shard's segments to reflect the current size of `log`.
     pub(crate) fn update_size(&self, log: &mut Log) {
-        let before = self.bytes.replace(log.recount_stored_bytes(self.bytes.get()));
+        let allocated = log.disk_usage().allocated_bytes();
+        let before = self.bytes.replace(log.disk_account.recount(self.bytes.get(), allocated));
         if before != self.bytes.get() {
             self.request_sample(log);
         }
-        match log.max_compaction_bytes() {
+        match log.disk_usage().max_compaction_bytes() {
             0 => self.compaction_bytes.borrow_mut().remove(&log.id),
             bytes => self.compaction_bytes.borrow_mut().insert(log.id, bytes),
         };
@@ -121,6 +122,6 @@ impl DirtyLogs {
 
     /// Returns true if the log has changed but is not in the `changed` list, so the next checkpoint would miss it.
     pub(super) fn is_untracked(log: &Log) -> bool {
-        log.needs_checkpoint() && !log.is_deleted() && !log.is_listed(DirtyList::Checkpoint)
+        log.needs_checkpoint() && !log.is_deleted() && !log.lists.contains(DirtyList::Checkpoint)
     }
 }

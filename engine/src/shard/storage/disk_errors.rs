@@ -126,7 +126,7 @@ impl DiskHealth {
     /// records. Producers are rejected until the reserve has its normal size again.
     pub(crate) fn reduce_reserve(&self) {
         let (file_bytes, queued) = (self.context.journal.file_bytes(), self.store.tails.undrained_total().direct());
-        let extents: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
+        let extents: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().bypass.extent_bytes()).sum();
         let undrained = 2 * self.bytes_to_replay() + file_bytes / 4;
         self.reserve.reduce_to(CopyLimits { undrained, bypassed: extents + queued as u64 }, file_bytes);
         if self.reserve.is_reduced() {

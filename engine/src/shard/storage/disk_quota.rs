@@ -347,12 +347,12 @@ impl DiskQuota {
             yield_budget.spend(1).await;
             let log = log.borrow();
             let Some(number) = self.data_dir_of(log.id) else { continue };
-            data_dirs[number].pending_deletion += log.deletable_bytes();
+            data_dirs[number].pending_deletion += log.disk_usage().deletable_bytes();
             data_dirs[number].pending_writes += log.undrained_bytes() as u64;
         }
         for (id, log) in deleting {
             let Some(number) = self.data_dir_of(id) else { continue };
-            data_dirs[number].pending_deletion += log.borrow().unremoved_bytes();
+            data_dirs[number].pending_deletion += log.borrow().disk_account.unremoved_bytes();
         }
         if is_detailed {
             record_bytes = self.classify_logs(&mut data_dirs).await + self.store.dirty_logs.compaction_bytes();
@@ -371,7 +371,7 @@ impl DiskQuota {
             yield_budget.spend(1).await;
             let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&id) else { continue };
-            let bytes = partition.log.borrow().disk_bytes();
+            let bytes = partition.log.borrow().disk_usage().disk_bytes();
             let usage = &mut data_dirs[partition.data_dir().number()];
             total += bytes;
             if is_temporary(&self.context, id) {

@@ -27,6 +27,7 @@ use crate::limits::{
 };
 use crate::log::PartitionId;
 use crate::log::maintenance::prune;
+use crate::log::maintenance::retention;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::{SharedLog, drain};
 use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
@@ -172,7 +173,8 @@ impl Housekeeper {
             let has_many_extents = self.journal_bypass.has_many_extents();
             if has_many_extents {
                 // Size-based retention follows each drain, but a log that bypasses the journal is never drained.
-                let bypassing = self.store.dirty_logs.busy().into_iter().filter(|log| log.borrow().extent_bytes() > 0);
+                let bypassing =
+                    self.store.dirty_logs.busy().into_iter().filter(|log| log.borrow().bypass.extent_bytes() > 0);
                 bypassing.for_each(|log| self.apply_retention(&log, None));
             }
             let old = self.forget_old_segments();
@@ -182,7 +184,8 @@ impl Housekeeper {
                 || self.context.journal.must_reuse_file()
                 || self.context.journal.files_in_use() > JOURNAL_FILES / 4
                 || self.needs_checkpoint_for_memory();
-            let can_delete = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
+            let can_delete =
+                self.outdated.borrow().iter().any(|log| !log.borrow().activities.is_running(Activity::Compact));
             let is_requested = self.last_durable.get() < self.last_requested.get();
             let frees_space =
                 can_delete || is_short_of_space && self.store.tails.undrained_total().uncheckpointed() > 0;
@@ -268,7 +271,7 @@ impl Housekeeper {
         logs.retain(|log| {
             let mut state = log.borrow_mut();
             // The segment list must not change while compaction is working on it.
-            let bytes = if state.is_running(Activity::Compact) { None } else { state.drop_old_segments() };
+            let bytes = if state.activities.is_running(Activity::Compact) { None } else { state.drop_old_segments() };
             let Some(bytes) = bytes else { return false };
             // Mark the log dirty again: the last checkpoint may have seen no change in it because its files were being
             // deleted at the time.
@@ -314,11 +317,11 @@ impl Housekeeper {
     /// or if some remain at `until`. A failed deletion only wastes space, and is retried after the next restart.
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
         self.store.open_segments.invalidate(log.borrow().id);
-        let bytes = log.borrow().unremoved_bytes();
+        let bytes = log.borrow().disk_account.unremoved_bytes();
         let removed =
             prune::remove_orphan_files(&self.context.io, &self.store.trash, log, &self.store.open_files, until).await;
         if !matches!(removed, Ok(false)) {
-            log.borrow_mut().on_pruned(bytes);
+            log.borrow_mut().disk_account.on_pruned(bytes);
         }
         // Pruning may have changed the log's state by discarding the remains of a truncation.
         if log.borrow().needs_checkpoint() {
@@ -359,7 +362,7 @@ impl Housekeeper {
             let log = log.borrow();
             let needs_drain = log.undrained_bytes() >= DRAIN_BYTES
                 || (is_full && log.has_undrained_markers())
-                || log.is_drain_due_for_upload();
+                || log.tiers().is_drain_due_for_upload();
             if log.is_broken() { is_due } else { needs_drain }
         };
         let large: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(needs_drain).collect();
@@ -371,7 +374,7 @@ impl Housekeeper {
     /// Compaction and retention work only on segments, so they would otherwise miss these records.
     pub(in crate::shard) async fn drain_overdue(self: &Rc<Self>) {
         let now_s = self.context.io.wall_clock_s();
-        let is_overdue = |log: &SharedLog| log.borrow().is_drain_overdue(now_s);
+        let is_overdue = |log: &SharedLog| retention::is_drain_overdue(&log.borrow(), now_s);
         let overdue: Vec<SharedLog> = self.store.dirty_logs.busy().into_iter().filter(is_overdue).collect();
         if !overdue.is_empty() && !self.health.is_disk_full() {
             let result = self.drain_all(overdue).await;
@@ -694,10 +697,9 @@ impl Housekeeper {
         for log in &busy {
             // Wait for any file deletion or truncation in progress. A truncation appends part of the log to the journal
             // again.
-            let is_free = self
-                .store
-                .drained
-                .wait_until(|| (!log.borrow().is_draining() && !log.borrow().is_truncating()).then_some(()));
+            let is_free = self.store.drained.wait_until(|| {
+                (!log.borrow().activities.is_draining() && !log.borrow().activities.is_truncating()).then_some(())
+            });
             futures_lite::future::or(is_free, async { drop(self.context.failure.wait().await) }).await;
         }
         self.drain_all(busy).await?;
@@ -741,7 +743,7 @@ impl Housekeeper {
         if state.is_deleted() {
             return;
         }
-        let start = state.next_local_start(now_ms).filter(|_| self.context.accepts_log_starts());
+        let start = retention::next_local_start(&mut state, now_ms).filter(|_| self.context.accepts_log_starts());
         if let Some(start) = start {
             tracing::debug!(partition = %state.name, start, "retention advanced the log start offset");
             state.advance_start(&self.context.journal, start);

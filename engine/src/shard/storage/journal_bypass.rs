@@ -84,7 +84,7 @@ impl JournalBypass {
             BypassPolicy::Off => false,
             BypassPolicy::MinBatch(min_bytes) => size >= min_bytes,
             BypassPolicy::UnderLoad { min_backlog_bytes, min_load_percent } => {
-                state.average_backlog() >= min_backlog_bytes && self.is_under_load(min_load_percent)
+                state.bypass.average_backlog() >= min_backlog_bytes && self.is_under_load(min_load_percent)
             }
         };
         if is_wanted && self.writers.get() < self.max_writers && self.has_space(size) && state.start_bypass() {
@@ -115,7 +115,7 @@ impl JournalBypass {
 
     fn is_still_wanted(&self, log: &Log) -> bool {
         let BypassPolicy::UnderLoad { min_backlog_bytes, min_load_percent } = self.policy else { return true };
-        log.average_backlog() >= min_backlog_bytes / 2 && self.is_under_load(min_load_percent)
+        log.bypass.average_backlog() >= min_backlog_bytes / 2 && self.is_under_load(min_load_percent)
     }
 
     fn is_under_load(&self, min_percent: u32) -> bool {
@@ -148,6 +148,6 @@ impl JournalBypass {
     /// Recounts the bytes that have bypassed the journal since the last checkpoint. Returns true if a checkpoint is due.
     pub(super) fn has_many_extents(&self) -> bool {
         self.bytes.set(0);
-        self.record_bypassed(self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum())
+        self.record_bypassed(self.store.dirty_logs.busy().iter().map(|log| log.borrow().bypass.extent_bytes()).sum())
     }
 }

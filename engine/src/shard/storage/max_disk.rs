@@ -88,7 +88,7 @@ impl MaxDisk {
 
     /// Returns the low-water mark for a filesystem of size `bytes`: the usage, in bytes, down to which old segments are
     /// deleted.
-    pub(super) fn low_water_of(self, bytes: u64) -> u64 {
+    pub(in crate::shard) fn low_water_of(self, bytes: u64) -> u64 {
         match self {
             MaxDisk::Percent(_) => MaxDisk::low_water(self.bytes_on(bytes)),
             MaxDisk::Bytes(_) => bytes,
@@ -563,8 +563,11 @@ impl MaxDiskEnforcer {
             }
             let segments = state.segments().iter().filter(|segment| segment.sealed && segment.size > 0);
             // A tiered log only evicts (TS11).
-            let max_end =
-                if state.is_tiered() && !planted!(MaxDiskDeletesTiered) { state.evictable_end() } else { i64::MAX };
+            let max_end = if state.is_tiered() && !planted!(MaxDiskDeletesTiered) {
+                state.tiers().evictable_end()
+            } else {
+                i64::MAX
+            };
             let segments = segments.filter(|segment| segment.end_offset <= max_end);
             found.extend(segments.filter(|segment| segment.end_offset > state.pending_start_offset()).map(|segment| {
                 Candidate {
@@ -595,7 +598,7 @@ impl MaxDiskEnforcer {
             if state.is_tiered() != is_eviction {
                 continue;
             }
-            if state.is_tiered() && end_offset > state.evictable_end() && !planted!(MaxDiskDeletesTiered) {
+            if state.is_tiered() && end_offset > state.tiers().evictable_end() && !planted!(MaxDiskDeletesTiered) {
                 continue;
             }
             if !state.is_tiered() {

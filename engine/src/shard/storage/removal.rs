@@ -140,7 +140,7 @@ impl Removal {
         for (id, log) in logs {
             loop {
                 // Check on every iteration: trimming of the active segment may start while this task yields.
-                self.store.drained.wait_until(|| (!log.borrow().is_draining()).then_some(())).await;
+                self.store.drained.wait_until(|| (!log.borrow().activities.is_draining()).then_some(())).await;
                 if !log.borrow_mut().drop_chunks(MAX_CHUNKS_PER_SLICE) {
                     break;
                 }

@@ -53,7 +53,7 @@ fn lost_outcome(
 /// Returns the markers that `log` has lost, as batches. `crossing` must be from the manifest of the log's remote tier.
 pub(super) fn lost_markers(log: &Log, crossing: &[CrossingTransaction], now_ms: i64) -> Vec<Vec<u8>> {
     // The log continues the remote tier (TS16), but may have dropped the leader epochs of its evicted records.
-    let has = |batch: BatchId| batch.offset < log.remote().end || log.has_batch_of(batch.offset, batch.epoch);
+    let has = |batch: BatchId| batch.offset < log.remote().end || log.tiers().has_batch_of(batch.offset, batch.epoch);
     let build = |(producer, last_offset): (ActiveProducer, i64)| {
         let outcome = lost_outcome(crossing, &producer, last_offset, has)?;
         let marker = EndTransactionMarker {
@@ -74,7 +74,7 @@ pub(super) fn lost_markers(log: &Log, crossing: &[CrossingTransaction], now_ms: 
         );
         Some(revoking_marker(&marker, now_ms))
     };
-    log.open_below_remote_end().into_iter().filter_map(build).collect()
+    log.tiers().open_below_remote_end().into_iter().filter_map(build).collect()
 }
 
 impl Leadership {
@@ -104,7 +104,8 @@ impl Leadership {
         let mut open = BTreeMap::new();
         for (producer_id, first_offset, last_offset) in state.open_transactions() {
             let is_same = |it: &&CrossingTransaction| {
-                it.first_offset == first_offset && self.log.borrow().has_batch_of(it.marker.offset, it.marker.epoch)
+                it.first_offset == first_offset
+                    && self.log.borrow().tiers().has_batch_of(it.marker.offset, it.marker.epoch)
             };
             match entry_of(previous, producer_id).filter(is_same) {
                 Some(entry) => found.push(*entry),

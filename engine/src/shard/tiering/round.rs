@@ -16,8 +16,10 @@ use crate::io::YieldBudget;
 use crate::io::store::StoreErrorKind;
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
+use crate::log::maintenance::retention;
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::SharedLog;
+use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
@@ -105,7 +107,7 @@ impl Leadership {
     /// Returns the offset below which the next manifest needs no object. If the log starts above the remote end, the
     /// records in between are gone, and so the older ones are unreachable.
     fn next_start(&self, pointer: &RemotePointer) -> i64 {
-        let from = self.log.borrow().upload_start();
+        let from = self.log.borrow().tiers().upload_start();
         if from > pointer.end { from } else { pointer.start }
     }
 
@@ -118,31 +120,33 @@ impl Leadership {
 
     /// Returns the size of the segments that are due for upload. A wrong clock can only move an upload in time.
     pub(super) fn uploadable_bytes(&self) -> u64 {
-        self.log.borrow().uploadable_segments(self.context.io.wall_clock_ms()).map(|segment| segment.size).sum()
+        retention::uploadable_segments(&self.log.borrow(), self.context.io.wall_clock_ms())
+            .map(|segment| segment.size)
+            .sum()
     }
 
     /// Returns true if retention may delete the oldest object. `now_ms` is `None` while the clock is not trusted.
     pub(super) fn is_retention_due(&self, now_ms: Option<i64>) -> bool {
         let (pointer, log) = (self.remote.pointer(self.id), self.log.borrow());
-        let bytes = pointer.bytes + log.local_only_bytes();
+        let bytes = pointer.bytes + log.tiers().local_only_bytes();
         !pointer.is_retention_paused
-            && log.has_remote_records()
-            && log.total_retention().allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
+            && log.tiers().has_remote_records()
+            && log.config().retention.allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
     }
 
     /// Returns true if no timestamp in the remote tier would keep retention from deleting its record.
     pub(super) fn have_timestamps_expired(&self, now_ms: Option<i64>) -> bool {
         let RemotePointer { max_timestamp, end: end_offset, .. } = self.remote.pointer(self.id);
         let (all, log) = (RetentionUnit { bytes: 0, received_ms: 0, max_timestamp, end_offset }, self.log.borrow());
-        !log.has_remote_records() || log.total_retention().allows_deleting(&all, 0, now_ms)
+        !log.tiers().has_remote_records() || log.config().retention.allows_deleting(&all, 0, now_ms)
     }
 
     /// Raises the log start offset past the objects that the topic's total retention no longer keeps (TS12).
     pub(super) async fn apply_retention(&self, now_ms: Option<i64>) -> Result<(), RoundError> {
         let (pointer, yield_budget) = (self.remote.pointer(self.id), YieldBudget::new(&self.context.io));
-        let (mut left, mut start) = (pointer.bytes + self.log.borrow().local_only_bytes(), 0);
+        let (mut left, mut start) = (pointer.bytes + self.log.borrow().tiers().local_only_bytes(), 0);
         while let Some(object) = self.remote.catalog.find(self.id, &pointer, start, i64::MIN).await? {
-            let retention = self.log.borrow().total_retention();
+            let retention = self.log.borrow().config().retention;
             if object.to > pointer.start && !retention.allows_deleting(&as_unit(object.summary()), left, now_ms) {
                 break;
             }
@@ -190,7 +194,7 @@ impl Leadership {
         let topic =
             image.topics.get(&id.topic_id).filter(|_| round.is_current() && is_applied).ok_or(RoundError::Obsolete)?;
         let start = self.next_start(pointer);
-        let mut end = self.log.borrow().upload_start();
+        let mut end = self.log.borrow().tiers().upload_start();
         let mut end_epoch = pointer.end_epoch;
         let mut end_state = None;
         for segment in self.segments_to_upload() {
@@ -265,9 +269,10 @@ impl Leadership {
     /// emptied is left to the object of the next one.
     fn segments_to_upload(&self) -> Vec<Segment> {
         let (log, mut bytes) = (self.log.borrow(), 0);
-        let newest = log.uploadable_segments(self.context.io.wall_clock_ms()).find(|segment| segment.size > 0);
+        let newest =
+            retention::uploadable_segments(&log, self.context.io.wall_clock_ms()).find(|segment| segment.size > 0);
         let end = newest.map_or(0, |segment| segment.end_offset);
-        let waiting = log.segments().iter().filter(|it| it.size > 0 && it.end_offset > log.upload_start());
+        let waiting = log.segments().iter().filter(|it| it.size > 0 && it.end_offset > log.tiers().upload_start());
         let fits = |segment: &&Segment| {
             let has_space = bytes < MAX_ROUND_BYTES;
             bytes += segment.size;
@@ -294,8 +299,8 @@ impl Leadership {
             check()?;
             let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };
-            log.borrow().covered_end_offset(offsets.clone(), &chunks).ok_or_else(corrupt)?;
-            let chunks = if chunks.is_empty() { vec![log.borrow().gap_batch(offsets.end)] } else { chunks };
+            gaps::covered_end_offset(&log.borrow(), offsets.clone(), &chunks).ok_or_else(corrupt)?;
+            let chunks = if chunks.is_empty() { vec![gaps::gap_batch(&log.borrow(), offsets.end)] } else { chunks };
             writer.append(&mut object, chunks).await?;
         }
         writer.end_part(&mut object).await?;

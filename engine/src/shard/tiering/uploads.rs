@@ -14,19 +14,21 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
+use super::RemoteTier;
 use super::markers::lost_markers;
 use super::round::{Leadership, WrittenRound};
-use super::{RemoteTier, TierStatus};
 use crate::controller::remote::{PointerChange, RemoteChange};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, YieldBudget};
 use crate::log::PartitionId;
+use crate::log::maintenance::retention;
 use crate::remote::backoff::Backoff;
 use crate::remote::client::LaneLimits;
 use crate::remote::memory::MemoryPool;
 use crate::remote::writer::{MAX_DROPPED_NAMES, RoundError};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
+use crate::shard::message::TierStatus;
 use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{ReplicaEvents, Upcall};
@@ -160,7 +162,8 @@ impl Uploader {
             for id in ids {
                 yield_budget.spend(1).await;
                 let Some(leadership) = self.leadership(id) else { continue };
-                for segment in leadership.log.borrow().uploadable_segments(io.wall_clock_ms()).filter(|it| it.size > 0)
+                for segment in retention::uploadable_segments(&leadership.log.borrow(), io.wall_clock_ms())
+                    .filter(|it| it.size > 0)
                 {
                     lag_bytes += segment.size;
                     // A receive time of 0 is unknown.
@@ -192,7 +195,7 @@ impl Uploader {
         let Some(leadership) = self.leadership(id).filter(|it| it.uploadable_bytes() > 0) else { return false };
         let mut schedules = self.schedules.borrow_mut();
         let Some(schedule) = schedules.get_mut(&id) else { return !self.remote.client.has_store() };
-        if !schedule.is_busy && leadership.log.borrow().expedited_end().is_some() {
+        if !schedule.is_busy && leadership.log.borrow().tiers().expedited_end().is_some() {
             schedule.next_job = self.context.io.now();
             self.expedited.notify();
         }
@@ -217,20 +220,20 @@ impl Uploader {
                 log_start_offset: log.earliest_offset(),
                 local_start_offset: log.log_start_offset(),
                 remote_end_offset: pointer.end,
-                local_only_records: (log.log_end_offset() - log.upload_start()).max(0) as u64,
+                local_only_records: (log.log_end_offset() - log.tiers().upload_start()).max(0) as u64,
                 local_bytes: log.segments().iter().map(|it| it.size).sum::<u64>() + log.undrained_bytes() as u64,
                 remote_bytes: pointer.bytes,
                 lag_bytes: leadership.uploadable_bytes(),
-                space_wait: log.expedited_end().map(|end| {
+                space_wait: log.tiers().expedited_end().map(|end| {
                     let obstacle = match () {
                         () if leadership.uploadable_bytes() > 0 => "their upload",
-                        () if log.sealed_end() < end => "their segment to be sealed",
-                        () if log.committed_end() < log.sealed_end() => "the other replicas",
+                        () if log.disk_usage().sealed_end() < end => "their segment to be sealed",
+                        () if log.committed_end() < log.disk_usage().sealed_end() => "the other replicas",
                         () => "an open transaction to end",
                     };
                     format!("a replica is near --max-disk, and the records below offset {end} wait for {obstacle}")
                 }),
-                local_only_bytes: log.local_only_bytes(),
+                local_only_bytes: log.tiers().local_only_bytes(),
                 is_retention_paused: pointer.is_retention_paused,
                 is_frozen: pointer.is_frozen,
                 stall_reason: match pointer.is_frozen {
@@ -289,7 +292,8 @@ impl Uploader {
             // Deleting a local segment also deletes the objects below it, whose records may have later timestamps.
             let expiry_ms = now_ms.filter(|_| leadership.have_timestamps_expired(now_ms));
             let mut state = log.borrow_mut();
-            let start = state.retention_start_offset(expiry_ms).filter(|_| !pointer.is_retention_paused);
+            let start =
+                retention::retention_start_offset(&mut state, expiry_ms).filter(|_| !pointer.is_retention_paused);
             if let Some(start) = start.filter(|start| *start > pointer.start) {
                 self.remote.request(RemoteChange::Pointer(*id, *epoch, PointerChange::RaiseStart(start)));
             }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::queue::BypassQueue;
 use super::*;
 use crate::io::Class;
 use crate::io::buffer::arena::Arena;

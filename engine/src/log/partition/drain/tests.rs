@@ -237,16 +237,16 @@ fn extent_bytes_count_until_checkpoint_is_durable() {
     let mut fixture = Fixture::new(1);
     fixture.push(1);
     fixture.drain().expect("the disk has space");
-    fixture.log.borrow_mut().extent_bytes = 40_000;
+    fixture.log.borrow_mut().bypass.on_extent_written(40_000);
     fixture.flush().expect("the disk has space");
     // No checkpoint was written after the flush, so recovery would still read all extents.
-    assert_eq!(fixture.log.borrow().extent_bytes(), 40_000);
-    fixture.log.borrow_mut().extent_bytes += 1_000;
+    assert_eq!(fixture.log.borrow().bypass.extent_bytes(), 40_000);
+    fixture.log.borrow_mut().bypass.on_extent_written(1_000);
     fixture.flush().expect("the disk has space");
-    fixture.log.borrow_mut().extent_bytes += 500;
+    fixture.log.borrow_mut().bypass.on_extent_written(500);
     fixture.log.borrow_mut().on_checkpoint();
     assert_eq!(
-        fixture.log.borrow().extent_bytes(),
+        fixture.log.borrow().bypass.extent_bytes(),
         500,
         "extents written after the flush count until the next checkpoint"
     );

@@ -67,7 +67,7 @@ if [ -z "${BENCH_BIN:-}" ]; then
   BENCH_BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release
   NEEDED="loadgen floor journal-bench"; [ -n "${NEW:-}" ] || NEEDED+=" corelog"
   for BIN in $NEEDED; do
-    [ -x "$BENCH_BIN/$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog -p corelog-loadgen)
+    [ -x "$BENCH_BIN/$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog -p corelog-loadgen -p corelog-journal-bench)
   done
 fi
 export BENCH_BIN PYTHONDONTWRITEBYTECODE=1

@@ -16,7 +16,6 @@ step_packages() {
     openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux
 }
 step_format() { "$CARGO" fmt --all --check; }
-step_shared_engine() { scripts/check/shared-engine.sh; }
 step_test() { test_unprivileged --workspace; }
 step_build() { "$CARGO" build --release --package corelog; }
 step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
@@ -38,7 +37,7 @@ step_http_api() { timeout 900 scripts/check/http-api.sh; }
 step_console() { timeout 900 scripts/check/console.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-run_steps packages format shared-engine test build planted-absent flush-count loadgen
+run_steps packages format test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc fuzz-targets quick-models
 run_steps bad-disk tiered-s3 scaling monitoring http-api console interop

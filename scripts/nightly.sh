@@ -51,7 +51,7 @@ emulate() {
 step_deny() { cargo_deny bans licenses sources; }
 step_advisories() { cargo_deny advisories; }
 step_models() { scripts/check/models.sh; }
-step_planted_bugs() { cargo_test --package corelog --package corelog-engine --features corelog/planted planted; }
+step_planted_bugs() { cargo_test --workspace --features corelog/planted planted; }
 step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
 step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
 step_combined_seeds() {

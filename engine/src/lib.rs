@@ -1,53 +1,26 @@
-//! Corelog's storage and replication engine. All of it is deterministic given an [`io::Io`], so it can run in a
-//! simulator.
+//! Corelog's engine: a node that ties the control plane and the shards together, and the one crate that the server
+//! uses.
 //!
-//! Suggested reading order:
+//! All of the engine is deterministic given an [`io::Io`], so it can run in a simulator. It must not know client
+//! connections, authentication or the command line. This crate has only the modules [`node`] and [`inspect`]. It
+//! re-exports the others from the crates below it, which `engine/docs/architecture.md` shows.
 //!
-//! - [`io`]: the interface to disks, the network, time and randomness.
-//! - [`memory`]: each core's memory budget.
-//! - [`record`] and [`protocol`]: Kafka's record batch format and wire protocol.
-//! - [`log`]: durable storage of partitions.
-//! - [`metadata`]: the cluster's state, which the [`controller`] changes.
-//! - [`coordinator`]: group and transaction coordination.
-//! - [`shard`]: one core's event loop over its partitions.
-//! - [`link`]: connections between nodes, used by the metadata [`quorum`] and by partition [`replication`].
+//! Start from [`node::NodeConfig`], with which [`node::start`] starts a core, and from [`node::Core`], the handle
+//! through which the server uses that core.
 
-/// Evaluates to true if the named planted bug is enabled. A planted bug is a deliberate defect that is switched on to
-/// check that the tests detect it. Without the `planted` feature, this is the constant `false`.
-#[cfg(feature = "planted")]
-macro_rules! planted {
-    ($bug:ident) => {
-        crate::planted::is(crate::planted::Bug::$bug)
-    };
-}
-#[cfg(not(feature = "planted"))]
-macro_rules! planted {
-    ($bug:ident) => {
-        false
-    };
-}
+#[macro_use(planted)]
+extern crate engine_runtime;
 
-pub mod controller;
-pub mod coordinator;
-pub mod fetching;
-#[cfg(test)]
-mod golden;
 pub mod inspect;
-pub mod io;
-pub mod limits;
-pub mod link;
-pub mod log;
-pub mod memory;
-pub mod metadata;
 pub mod node;
-#[cfg(feature = "planted")]
-pub mod planted;
-pub mod quorum;
-mod remote;
-pub mod replication;
-pub mod shard;
-pub mod sharing;
-pub mod stats;
-pub mod version;
 
+pub use engine_client as client;
+pub use engine_control::{controller, quorum};
+pub use engine_coordinator::{coordinator, fetching, sharing};
+pub use engine_metadata::metadata;
+#[cfg(feature = "planted")]
+pub use engine_runtime::planted;
+pub use engine_runtime::{io, limits, link, memory, stats, version};
+use engine_storage::remote;
+pub use engine_storage::{log, replication, shard};
 pub use wire::{costs, protocol, record};

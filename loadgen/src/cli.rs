@@ -6,8 +6,8 @@ use std::str::FromStr;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::security::SecurityArgs;
 use crate::load::schedule::Arrival;
+use crate::security::SecurityArgs;
 use crate::thresholds::Threshold;
 use crate::units::{parse_positive_seconds, parse_rate, parse_seconds, parse_size};
 use crate::workload::{Acks, Compression, Payload};

@@ -1,16 +1,19 @@
 //! `loadgen`: a load generator for any Kafka broker that verifies the data it measures.
 //!
 //! Each of the [`commands`] turns its [`cli`] options or its [`workload`] into a plan. [`load`] executes the plan with
-//! the Kafka [`client`]. The outcome is a [`result`], from which every [`report`] is made.
+//! the Kafka client of [`engine_client`]. The outcome is a [`result`], from which every [`report`] is made.
+//!
+//! loadgen must treat every broker alike, so it knows only Kafka's protocol and none of Corelog's storage engine. Start
+//! from [`load::Plan`] and [`result::RunResult`].
 
 mod cli;
-mod client;
 mod commands;
 mod histogram;
 mod host;
 mod load;
 mod report;
 mod result;
+mod security;
 mod thresholds;
 mod units;
 mod workload;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
-use engine::record::Codec;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
+use wire::record::Codec;
 
 use crate::load::payload::{BatchFormat, Filler, records_per_batch};
 use crate::load::producer::{Batching, Partitioner, ProducerSettings};

@@ -160,8 +160,8 @@ pub struct Serve {
     /// and the node's advertised names are always accepted. May be repeated
     #[arg(long, value_name = "NAME")]
     console_host: Vec<String>,
-    /// Log level: off, error, warn, info, debug or trace. A list such as info,engine::quorum=debug sets levels for
-    /// single modules. SIGHUP reads it again from the configuration file [default: info]
+    /// Log level: off, error, warn, info, debug or trace. A list such as info,engine_control::quorum=debug sets levels
+    /// for single modules. SIGHUP reads it again from the configuration file [default: info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
     /// Format of the log on standard error; json writes one object per line [default: text]

@@ -4,6 +4,8 @@
 //! [`Violation`] is recorded only for behaviour that no correct log could show. A request without a response may or may
 //! not have taken effect.
 //!
+//! The checker must not know how the broker works, so it depends on no other crate. Start from [`History`].
+//!
 //! The invariants follow Jepsen's Kafka workload:
 //! - I1: an acknowledged value stays at its offset.
 //! - I2: no value appears twice.

@@ -6,9 +6,9 @@ use super::{Core, MaxDisk};
 use crate::controller::elections::Reassignment;
 use crate::controller::operations::api::{OperationsRequest, to_json};
 use crate::controller::operations::load::LoadReport;
-use crate::controller::operations::steps::can_revert;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::YieldBudget;
+use crate::metadata::operations::can_revert;
 use crate::protocol::{ApiError, ErrorCode};
 use crate::shard::message::{DiskReply, DiskRequest, ReplicaSpace, Reply, Request};
 

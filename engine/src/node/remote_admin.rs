@@ -151,12 +151,6 @@ fn stopping() -> ApiError {
     ApiError::new(ErrorCode::RequestTimedOut, "The broker is shutting down.")
 }
 
-impl From<StoreError> for ApiError {
-    fn from(error: StoreError) -> ApiError {
-        ApiError::new(ErrorCode::KafkaStorageError, format!("Cannot use the remote store: {error}."))
-    }
-}
-
 /// Serves [`RemoteRequest`]s on one core.
 pub struct RemoteAdmin {
     core: Core,

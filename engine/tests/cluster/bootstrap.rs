@@ -6,8 +6,8 @@ use engine::link::frame::Sender;
 use engine::metadata::random_id;
 use engine::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
 
+use crate::cluster::{failing_seeds, frame_round_trip, seeds};
 use crate::rng::Rng;
-use crate::{failing_seeds, frame_round_trip, seeds};
 
 const ALL: [i32; 3] = [0, 1, 2];
 
@@ -240,5 +240,5 @@ fn planted_bugs_are_found() {
         ("late offer", offer_from_lost_disk_is_ignored_after_next_round),
         ("waiting", nodes_report_why_they_wait),
     ];
-    crate::assert_found(&engine::planted::Bug::BOOTSTRAP_BUGS, seeds(2_000), run_seed, &scenarios);
+    crate::cluster::assert_found(&engine::planted::Bug::BOOTSTRAP_BUGS, seeds(2_000), run_seed, &scenarios);
 }

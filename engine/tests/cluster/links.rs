@@ -12,7 +12,7 @@ use engine::link::frame::{self, HEADER_BYTES, Sender};
 use engine::link::reader::FrameReader;
 use engine::replication::message::Message;
 
-use crate::{encode_frame, ms};
+use crate::cluster::{encode_frame, ms};
 
 /// Runs `test` with the sending and the receiving end of a connection.
 fn with_connection(seed: u64, test: impl AsyncFnOnce(Io, Stream, Stream) + 'static) {

@@ -22,8 +22,8 @@ use engine::quorum::unsafe_recovery;
 
 mod load;
 
+use crate::cluster::{encode_frame, failing_seeds, ms, seeds};
 use crate::rng::Rng;
-use crate::{encode_frame, failing_seeds, ms, seeds};
 
 const PORT: u16 = 9093;
 
@@ -428,9 +428,9 @@ fn removed_controller_does_not_acknowledge_overwritten_entry() {
 #[test]
 fn idle_quorum_does_not_poll() {
     let cluster = Cluster::healthy(1);
-    cluster.world.run_for(crate::ms(5_000));
+    cluster.world.run_for(crate::cluster::ms(5_000));
     let before = cluster.world.steps();
-    cluster.world.run_for(crate::ms(10_000));
+    cluster.world.run_for(crate::cluster::ms(10_000));
     let steps = (cluster.world.steps() - before) / 10;
     // Ticks, heartbeats and keep-alives take about 1,200 steps. Polling every 10 ms would add over 200 timers alone.
     assert!(steps < 1_350, "the idle cluster took {steps} simulation steps per second");
@@ -640,7 +640,7 @@ fn unknown_peer_gets_no_response() {
 #[test]
 fn planted_bugs_are_found() {
     let scenario = acknowledged_change_survives_power_loss_and_failover;
-    crate::assert_found(
+    crate::cluster::assert_found(
         &engine::planted::Bug::QUORUM_BUGS,
         seeds(20),
         run_seed,

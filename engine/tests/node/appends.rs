@@ -10,8 +10,8 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::record::BatchBuilder;
 use engine::shard::message::{PartitionId, ProducePart, Read};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 pub(crate) fn batch(timestamp: i64, value: &[u8]) -> Bytes {
     let mut batch = BatchBuilder::new();

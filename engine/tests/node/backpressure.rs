@@ -9,9 +9,9 @@ use engine::io::sim::{Faults, World};
 use engine::protocol::ErrorCode;
 use engine::shard::message::{Produce, ProducePart};
 
-use crate::appends::batch;
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::appends::batch;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 #[test]
 fn each_request_times_out_at_its_own_deadline() {

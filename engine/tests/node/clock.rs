@@ -9,8 +9,8 @@ use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const DAY_MS: i64 = 86_400_000;
 

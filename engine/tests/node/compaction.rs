@@ -18,10 +18,10 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchFilter, Codec};
 use engine::shard::message::{ProducePart, Read, Verification, VerificationGuard};
 
-use crate::broker::Broker;
-use crate::committed::each_committed;
+use crate::node::broker::Broker;
+use crate::node::committed::each_committed;
+use crate::node::test_node::TestNode;
 use crate::rng::Rng;
-use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 4;
 /// The topic's `delete.retention.ms`: how long tombstones must stay visible.

@@ -21,12 +21,12 @@ use engine::record::{BatchBuilder, batches};
 use engine::shard::message::Read;
 use engine::stats::HousekeepingStats;
 
-use crate::broker::Broker;
-use crate::rng::Rng;
-use crate::test_node::TestNode;
-use crate::written::{
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
+use crate::node::written::{
     DiskSnapshot, PARTITIONS, compacted, config, files, read_partition, with_undrained_batches, write_snapshot,
 };
+use crate::rng::Rng;
 
 const PAGE: usize = 4096;
 /// Maximum number of bytes covered by one checksum in an index.
@@ -464,7 +464,7 @@ fn scrub_counts_corrupt_ranges() {
 #[test]
 fn planted_bugs_are_found() {
     use engine::planted::Bug;
-    crate::assert_found(&[
+    crate::node::assert_found(&[
         (Bug::NextFileUnannounced, lost_or_truncated_journal_file_is_reported),
         (Bug::LostMarkerForgotten, lost_or_truncated_journal_file_is_reported),
         (Bug::ShortFileIsTornEnd, lost_or_truncated_journal_file_is_reported),

@@ -18,7 +18,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, batches};
 use engine::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, owner};
 
-use crate::test_node::TestNode;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 5;
 

@@ -10,8 +10,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{PartitionId, Read, Reply, Request, owner};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 6;
 
@@ -440,5 +440,5 @@ fn concurrent_moves_do_not_overfill_target() {
 #[test]
 fn planted_bugs_are_found() {
     let case = leftover_move_source_is_ignored;
-    crate::assert_found(&[(engine::planted::Bug::OlderDirectoryWins, case)]);
+    crate::node::assert_found(&[(engine::planted::Bug::OlderDirectoryWins, case)]);
 }

@@ -7,9 +7,9 @@ use engine::io::sim::{CrashKind, Faults, World};
 use engine::protocol::ErrorCode;
 use engine::shard::message::{Await, DeleteRecords, ProducePart, Read, Reply, Request};
 
-use crate::appends::batch;
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::appends::batch;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 fn fill(broker: &Broker, batches: i64) {
     for number in 0..batches {

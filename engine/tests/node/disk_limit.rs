@@ -14,8 +14,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{PartitionId, Reply, Request, owner};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const JOURNAL_BYTES: u64 = 1 << 20;
 const LIMIT: u64 = 22 << 20;

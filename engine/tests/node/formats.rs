@@ -2,8 +2,8 @@
 //!
 //! `engine/tests/fixtures` holds a node's files after a clean stop, a kill and a compaction, without trailing zeros.
 //! Each fixture's `EXPECTED` file lists the original lengths and the expected records. After a format change,
-//! `UPDATE_GOLDEN=1 cargo test -p corelog-engine --test node formats` writes them again. A development build has
-//! written the files in `other-format`.
+//! `UPDATE_GOLDEN=1 cargo test -p corelog-engine --test integration node::formats` writes them again. A development
+//! build has written the files in `other-format`.
 
 #![expect(clippy::disallowed_methods, reason = "fixtures are files of the repository")]
 
@@ -16,9 +16,9 @@ use engine::io::sim::{Faults, World};
 use engine::node::{JournalLocation, NodeConfig};
 use engine::version::Version;
 
-use crate::journal_dir::start_error;
-use crate::test_node::TestNode;
-use crate::written::{DiskSnapshot, Partition, compacted, config, files, read_partition, write_snapshot};
+use crate::node::journal_dir::start_error;
+use crate::node::test_node::TestNode;
+use crate::node::written::{DiskSnapshot, Partition, compacted, config, files, read_partition, write_snapshot};
 
 const EXPECTED: &str = "EXPECTED";
 

@@ -18,8 +18,8 @@ use engine::protocol::messages::offset_commit::{
 use engine::record::BatchBuilder;
 use engine::shard::message::{PartitionId, ProducePart, Reply, Request, owner};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 3;
 

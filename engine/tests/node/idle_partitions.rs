@@ -8,8 +8,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::PartitionId;
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 2_000;
 /// Maximum number of idle partitions drained to segments at once. Each needs its own files and flushes.

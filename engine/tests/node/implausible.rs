@@ -17,9 +17,9 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::record::{BatchBuilder, batches, crc};
 use engine::shard::message::{PartitionId, Read};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
-use crate::written::files;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
+use crate::node::written::files;
 
 const BLOCK: usize = 4096;
 /// The position of the end offset in a journal entry and in a checkpointed log, counted from the partition id.

@@ -13,8 +13,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::Read;
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 4;
 const CRASHES: [CrashKind; 3] = [CrashKind::Kill, CrashKind::PowerLoss, CrashKind::TotalPowerLoss];

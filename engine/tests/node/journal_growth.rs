@@ -9,8 +9,8 @@ use engine::node::{MaxDisk, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const INITIAL_FILE: u64 = 256 << 10;
 const MAX_FILE: u64 = 4 << 20;

@@ -31,8 +31,8 @@ use engine::shard::message::{
     DeleteRecords, PartitionId, Produce, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, owner,
 };
 
+use crate::node::test_node::TestNode;
 use crate::rng::Rng;
-use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 50;
 /// Number of clients. Each partition is used by exactly one client.

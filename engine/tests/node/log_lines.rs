@@ -11,8 +11,8 @@ use engine::record::BatchBuilder;
 use engine::shard::message::Read;
 use testkit::CapturedLog;
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const SHARDS: usize = 8;
 const PARTITIONS: i32 = 16;

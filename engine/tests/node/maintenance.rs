@@ -10,8 +10,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{DeleteRecords, Request};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 /// A value size in bytes such that two values fill a 1 MiB segment.
 const LARGE: usize = 500_000;

@@ -11,8 +11,8 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec, TimestampType, batches};
 use engine::shard::message::{Produce, ProducePart, Read, ReadPart};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const MIB: usize = 1 << 20;
 

@@ -12,8 +12,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{Reply, Request, owner};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const SHARDS: usize = 4;
 /// The limit under test, in bytes per second.

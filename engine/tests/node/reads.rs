@@ -7,9 +7,9 @@ use engine::protocol::ErrorCode;
 use engine::record::batches;
 use engine::shard::message::{ProducePart, Read, ReadFrom};
 
-use crate::appends::batch;
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::appends::batch;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const BATCHES: i64 = 5;
 

@@ -15,9 +15,9 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec, batches};
 use engine::shard::message::{ProducePart, Read, Reply, Request, Verification};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
-use crate::written;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
+use crate::node::written;
 
 type Configs<'a> = &'a [(&'a str, &'a str)];
 
@@ -530,7 +530,7 @@ fn planted_bugs_are_found() {
     use engine::planted::Bug;
     let of_power = truncation_is_atomic_under_power_loss;
     let of_bounds = compaction_bounds_survive_power_loss;
-    crate::assert_found(&[
+    crate::node::assert_found(&[
         (Bug::HolesAfterThePass, truncation_during_compaction_loses_no_key),
         (Bug::CleanOverCorruption, compaction_does_not_hide_corruption),
         (Bug::SettledEarly, tombstones_stay_until_oversized_batch_is_compacted),

@@ -13,7 +13,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec};
 use engine::shard::message::{Origin, PartitionId, Produce, ProducePart};
 
-use crate::test_node::TestNode;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 8;
 

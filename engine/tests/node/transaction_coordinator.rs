@@ -22,8 +22,8 @@ use engine::shard::message::{
     VerifyTransaction, owner,
 };
 
-use crate::committed::consume_committed;
-use crate::test_node::TestNode;
+use crate::node::committed::consume_committed;
+use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 4;
 const COORDINATORS: i32 = 3;

@@ -20,9 +20,9 @@ use engine::shard::message::{
     VerificationGuard,
 };
 
-use crate::broker::Broker;
-use crate::committed::consume_committed;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::committed::consume_committed;
+use crate::node::test_node::TestNode;
 
 /// A broker with one partition of small segments.
 fn start(world: Rc<World>, node: NodeId) -> Broker {

@@ -12,8 +12,8 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{Read, Request};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const STEP: u64 = 1024;
 /// The shortest pause between two steps at normal speed.

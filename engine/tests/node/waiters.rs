@@ -7,7 +7,7 @@ use engine::io::sim::{Faults, World};
 use engine::node::Core;
 use engine::shard::message::{Await, PartitionId, Request, owner};
 
-use crate::test_node::TestNode;
+use crate::node::test_node::TestNode;
 
 const SHARDS: usize = 3;
 const PARTITIONS: i32 = 12;

@@ -16,8 +16,8 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchView, batches};
 use engine::shard::message::{Produce, ProducePart, Read};
 
-use crate::broker::Broker;
-use crate::test_node::TestNode;
+use crate::node::broker::Broker;
+use crate::node::test_node::TestNode;
 
 const LARGE: usize = 64_000;
 /// The default policy without its warm-up: a shard measures its load over 100 ms, in which a simulated disk takes
@@ -180,7 +180,7 @@ fn broker_restarts_on_a_full_disk_with_extents_that_no_checkpoint_covers() {
 fn planted_bypass_bugs_are_found() {
     use engine::planted::Bug;
     let bugs = [Bug::DirectWriteDropsLastBlock, Bug::RollCutsUnsettledWrite];
-    crate::assert_found(&bugs.map(|bug| (bug, acknowledged_batches_survive_power_loss_across_rolls as fn())));
+    crate::node::assert_found(&bugs.map(|bug| (bug, acknowledged_batches_survive_power_loss_across_rolls as fn())));
 }
 
 #[test]

@@ -8,10 +8,10 @@ pub(crate) mod sweep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use engine::record::Codec;
+use engine_client::{Broker, Cluster, metadata};
+use wire::record::Codec;
 
 use crate::cli::{ConnectionArgs, CpuArgs, ReportArgs};
-use crate::client::{Broker, Cluster, metadata};
 use crate::host::{self, Machine};
 use crate::load::producer::{Batching, ProducerSettings};
 use crate::load::{self, Plan, with_client};

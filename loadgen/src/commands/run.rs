@@ -5,12 +5,12 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use engine_client::Cluster;
+use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
+use engine_client::metadata::{LATEST, Topic, locate};
 
 use super::{Status, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
-use crate::client::Cluster;
-use crate::client::admin::{CreatedTopic, TopicSettings, create_topic};
-use crate::client::metadata::{LATEST, Topic, locate};
 use crate::host;
 use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
 use crate::load::producer::ProducerJob;

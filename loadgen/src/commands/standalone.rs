@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Error, Result, bail, ensure};
-use engine::protocol::ErrorCode;
+use engine_client::Cluster;
+use engine_client::admin::{TopicSettings, create_topic};
+use engine_client::error::code_of;
+use engine_client::metadata::{self, EARLIEST, LATEST, Topic};
 use serde_json::Value;
+use wire::protocol::ErrorCode;
 
 use super::Status;
 use crate::cli::{Common, ConsumeArgs, From, ProduceArgs, parse_assignment};
-use crate::client::Cluster;
-use crate::client::admin::{TopicSettings, create_topic};
-use crate::client::error::code_of;
-use crate::client::metadata::{self, EARLIEST, LATEST, Topic};
 use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
 use crate::load::payload::{BatchFormat, records_per_batch};
 use crate::load::producer::{Batching, ProducerJob, ProducerSettings};

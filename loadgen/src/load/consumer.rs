@@ -11,19 +11,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use engine::io::{Class, Instant};
-use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
-use engine::protocol::{ApiKey, Records};
+use engine_client::connection::{Connection, decode};
+use engine_client::error::{check, is_retriable};
+use engine_client::group::Member;
+use engine_client::metadata::Topic;
+use engine_client::{Broker, Client};
+use engine_runtime::io::{Class, Instant};
 use futures_lite::future;
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use wire::protocol::{ApiKey, Records};
 
 use super::shared::{Metric, Shared, Totals};
 use super::verify::{Subscription, Verifier, position_after};
 use super::{CHECK_INTERVAL, payload};
-use crate::client::connection::{Connection, decode};
-use crate::client::error::{check, is_retriable};
-use crate::client::group::Member;
-use crate::client::metadata::Topic;
-use crate::client::{Broker, Client};
 
 /// The time between a group member's heartbeats, and between its offset commits.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

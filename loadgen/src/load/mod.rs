@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use engine::io::uring::{self, CoreSpec};
-use engine::io::{Class, Io};
+use engine_client::{Client, Cluster};
+use engine_runtime::io::uring::{self, CoreSpec};
+use engine_runtime::io::{Class, Io};
 
-use crate::client::{Client, Cluster};
 use crate::report::progress::Progress;
 use crate::result::Measurements;
 use consumer::ConsumerJob;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use engine::io::{Class, Instant, Io};
+use engine_runtime::io::{Class, Instant, Io};
 
 use super::overload::Backlog;
 use super::sampler::Sampler;

@@ -25,10 +25,10 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
-use engine::io::Instant;
-use engine::record::batch::{HEADER_SIZE, LOG_OVERHEAD};
-use engine::record::compression::{Codec, compress};
-use engine::record::{BatchBuilder, BatchView, Records};
+use engine_runtime::io::Instant;
+use wire::record::batch::{HEADER_SIZE, LOG_OVERHEAD};
+use wire::record::compression::{Codec, compress};
+use wire::record::{BatchBuilder, BatchView, Records};
 
 use super::schedule::Random;
 
@@ -42,7 +42,7 @@ const SEQUENCE_BITS: u32 = 40;
 /// Size of a record key in bytes.
 const KEY_BYTES: usize = 8;
 
-// Byte offsets of the batch header fields that stamping rewrites (see `engine::record::batch`).
+// Byte offsets of the batch header fields that stamping rewrites (see `wire::record::batch`).
 const BATCH_LENGTH: usize = 8;
 const CRC: usize = 17;
 const ATTRIBUTES: usize = 21;
@@ -505,7 +505,7 @@ pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::record::Scratch;
+    use wire::record::Scratch;
 
     const STAMP: Stamp<'_> = Stamp {
         producer: 77,

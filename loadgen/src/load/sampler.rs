@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use engine::io::{Instant, Io};
+use engine_runtime::io::{Instant, Io};
 
 use super::lock;
 use super::shared::{Histograms, Shared, Totals};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use engine::io::{Instant, Io};
+use engine_runtime::io::{Instant, Io};
 
 use super::{Plan, lock};
 use crate::histogram::Latencies;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, bail, ensure};
-use engine::record::{BatchError, BatchView, Scratch, batches};
+use engine_client::metadata::Topic;
+use wire::record::{BatchError, BatchView, Scratch, batches};
 
 use super::lock;
 use super::payload::{self, Stamped, Unverifiable};
-use crate::client::metadata::Topic;
 
 /// Maximum decompressed size of a batch, in bytes.
 const MAX_PLAIN_BYTES: usize = 256 << 20;
@@ -204,7 +204,7 @@ pub(super) fn position_after(records: &[u8], mut position: i64) -> Result<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::record::BatchBuilder;
+    use wire::record::BatchBuilder;
 
     fn stamped(producer: u64, sequence: u64) -> Stamped {
         Stamped { producer, partition: None, sequence, due_ns: 0 }

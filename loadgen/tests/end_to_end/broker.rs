@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::protocol::messages::{
+use wire::protocol::messages::{
     api_versions::*, create_topics::*, delete_topics::*, fetch::*, init_producer_id::*, list_offsets::*, metadata::*,
     produce::*, sasl_authenticate::*, sasl_handshake::*,
 };
-use engine::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, response_frame};
-use engine::record::{BatchBuilder, BatchView, Records};
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, response_frame};
+use wire::record::{BatchBuilder, BatchView, Records};
 
 /// Later versions of Produce and Fetch identify topics by id.
 const MAX_VERSION: i16 = 12;
@@ -208,7 +208,7 @@ impl Log {
             Some((fault, record)) => tamper(batch, fault, (record - first) as usize),
             None => batch.bytes().to_vec(),
         };
-        engine::record::batch::set_base_offset(&mut stored, self.end);
+        wire::record::batch::set_base_offset(&mut stored, self.end);
         let end = BatchView::parse(&stored).unwrap().last_offset() + 1;
         self.batches.insert(self.end, stored);
         (self.end, self.received) = (end, first + count);

@@ -74,12 +74,6 @@ pub struct GroupLag {
     pub next_skip: Option<usize>,
 }
 
-impl Position {
-    pub(in crate::node) fn id(&self) -> PartitionId {
-        PartitionId { topic_id: self.topic_id, partition: self.partition }
-    }
-}
-
 /// Returns the origin with which a leader measures from `baseline`.
 pub(in crate::node) fn origin_of(core: &Core, baseline: Baseline) -> LagOrigin {
     match baseline {

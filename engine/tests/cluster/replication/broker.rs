@@ -19,7 +19,7 @@ use super::checker::Checker;
 use super::disk::Disk;
 use super::net::{CONTROLLER, Content, Envelope, Net};
 use super::{TOPIC, ms, partitions};
-use crate::frame_round_trip;
+use crate::cluster::frame_round_trip;
 
 /// Maximum number of records per append.
 const APPEND_RECORDS: i64 = 8;

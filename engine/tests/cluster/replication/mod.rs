@@ -21,7 +21,7 @@ use engine::log::PartitionId;
 use engine::metadata::MetadataImage;
 use engine::metadata::partitions::PartitionState;
 
-use crate::ms;
+use crate::cluster::ms;
 use broker::Broker;
 use checker::Checker;
 use net::{CONTROLLER, Net};

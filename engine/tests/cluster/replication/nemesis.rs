@@ -9,8 +9,8 @@ use engine::io::Instant;
 use super::disk::Disk;
 use super::net::CONTROLLER;
 use super::{Cluster, TOPIC, ms, partitions};
+use crate::cluster::{failing_seeds, seeds};
 use crate::rng::Rng;
-use crate::{failing_seeds, seeds};
 
 const FAULTS: usize = 40;
 

@@ -387,9 +387,9 @@ fn planted_bugs_are_found() {
         ("dead leader's request", isr_change_from_dead_leader_keeps_pending_replica_electable),
         ("unregistered", unregistered_broker_follows_no_leader),
     ];
-    crate::assert_found(
+    crate::cluster::assert_found(
         &engine::planted::Bug::REPLICATION_BUGS,
-        crate::seeds(200),
+        crate::cluster::seeds(200),
         super::nemesis::run_seed,
         &scenarios,
     );

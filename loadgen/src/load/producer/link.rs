@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
 use bytes::Bytes;
-use engine::io::local::Notify;
-use engine::io::{Class, Instant, Stream};
-use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use engine::protocol::{ApiKey, ErrorCode, InlineVec, request_frame};
+use engine_client::Broker;
+use engine_client::connection::{CLIENT_ID, FrameReader, decode};
+use engine_client::error::{check_with_message, is_retriable};
+use engine_client::transaction::MAX_TRANSACTIONAL_PRODUCE_VERSION;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, Stream};
+use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use wire::protocol::{ApiKey, ErrorCode, InlineVec, request_frame};
 
 use super::queues::{Batch, Outage};
 use super::{Batching, Producer};
-use crate::client::Broker;
-use crate::client::connection::{CLIENT_ID, FrameReader, decode};
-use crate::client::error::{check_with_message, is_retriable};
-use crate::client::transaction::MAX_TRANSACTIONAL_PRODUCE_VERSION;
 use crate::load::payload::Stamp;
 use crate::load::shared::{Metric, Totals};
 

@@ -17,18 +17,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use engine::io::local::Notify;
-use engine::io::{Class, Instant};
+use engine_client::Client;
+use engine_client::error::retriable;
+use engine_client::metadata::Topic;
+use engine_client::transaction::{ProducerId, Transactions, init_idempotent};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant};
 use futures_lite::future;
 
 use super::payload::{self, BatchFormat, Template};
 use super::schedule::{Arrival, Random, Schedule};
 use super::shared::{Metric, Shared};
 use super::{CHECK_INTERVAL, lock};
-use crate::client::Client;
-use crate::client::error::retriable;
-use crate::client::metadata::Topic;
-use crate::client::transaction::{ProducerId, Transactions, init_idempotent};
 use link::Link;
 use queues::Queues;
 

@@ -10,11 +10,11 @@ use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use engine::io::Instant;
+use engine_client::metadata::Topic;
+use engine_runtime::io::Instant;
 
 use super::link::Link;
 use super::{Batching, Partitioner, ProducerJob};
-use crate::client::metadata::Topic;
 use crate::load::schedule::Random;
 
 /// A batch from its first send to its acknowledgement. Its allocations are then reused.

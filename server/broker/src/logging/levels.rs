@@ -76,7 +76,7 @@ impl FromStr for LogLevels {
             let level = parse_level(level).filter(|_| !name.trim().is_empty()).ok_or_else(|| {
                 format!(
                     "\"{item}\" is not a log level; expected off, error, warn, info, debug or trace, or a list such \
-                     as info,engine::quorum=debug"
+                     as info,engine_control::quorum=debug"
                 )
             })?;
             levels.0.insert(name.trim().to_owned(), level);
@@ -133,11 +133,11 @@ mod tests {
 
     #[test]
     fn the_longest_matching_module_decides() {
-        let levels: LogLevels = "engine=trace, WARN, engine::quorum=error".parse().unwrap();
-        assert_eq!(levels.to_string(), "warn,engine=trace,engine::quorum=error");
+        let levels: LogLevels = "engine=trace, WARN, engine_control::quorum=error".parse().unwrap();
+        assert_eq!(levels.to_string(), "warn,engine=trace,engine_control::quorum=error");
         let filter = levels.filter();
-        assert!(filter.would_enable("engine::log", &Level::TRACE));
-        assert!(!filter.would_enable("engine::quorum::voter", &Level::WARN));
+        assert!(filter.would_enable("engine_storage::log", &Level::TRACE));
+        assert!(!filter.would_enable("engine_control::quorum::voter", &Level::WARN));
         assert!(filter.would_enable("corelog", &Level::WARN) && !filter.would_enable("corelog", &Level::INFO));
         assert!(filter.would_enable(NOTICE_TARGET, &Level::INFO));
     }

@@ -6,8 +6,9 @@
 
 use std::num::NonZeroU32;
 
-use aws_lc_rs::pbkdf2;
 use base64::prelude::{BASE64_STANDARD, Engine};
+pub use engine::client::scram::Login;
+use engine::client::scram::salted_password;
 use engine::controller::scram::{MIN_ITERATIONS, SaltedPassword};
 use engine::metadata::scram::{ScramCredential, ScramMechanism};
 
@@ -16,8 +17,6 @@ use crate::security::principal::user_of;
 
 /// Maximum size of a SCRAM message in bytes. The first message stays in memory until the final one arrives.
 const MAX_MESSAGE_BYTES: usize = 4 << 10;
-/// The GS2 header of a client that sends no authorization id.
-const HEADER: &str = "n,,";
 
 /// Server-side SCRAM state between the server-first and client-final messages.
 pub struct Challenge {
@@ -168,60 +167,10 @@ fn random_text(random: &dyn Fn() -> u64) -> String {
 pub fn salted(mechanism: ScramMechanism, password: &str, random: &dyn Fn() -> u64) -> SaltedPassword {
     let salt = random_text(random).into_bytes();
     let rounds = NonZeroU32::new(MIN_ITERATIONS.unsigned_abs()).expect("MIN_ITERATIONS is not zero");
-    SaltedPassword { iterations: MIN_ITERATIONS, salted_password: hi(mechanism, password, &salt, rounds), salt }
-}
-
-fn hi(mechanism: ScramMechanism, password: &str, salt: &[u8], iterations: NonZeroU32) -> Vec<u8> {
-    let (algorithm, mut salted) = match mechanism {
-        ScramMechanism::Sha256 => (pbkdf2::PBKDF2_HMAC_SHA256, vec![0; 32]),
-        ScramMechanism::Sha512 => (pbkdf2::PBKDF2_HMAC_SHA512, vec![0; 64]),
-    };
-    pbkdf2::derive(algorithm, iterations, salt, password.as_bytes(), &mut salted);
-    salted
-}
-
-/// The client side of a SCRAM exchange, used by the admin client.
-pub struct Login {
-    mechanism: ScramMechanism,
-    nonce: String,
-    first: String,
-}
-
-impl Login {
-    /// Starts the client side of a SCRAM exchange. `name` is a user name, or a delegation token id if `is_token` is
-    /// set. `nonce` must be unpredictable.
-    pub fn new(mechanism: ScramMechanism, name: &str, is_token: bool, nonce: &str) -> Login {
-        let (name, extension) =
-            (name.replace('=', "=3D").replace(',', "=2C"), if is_token { ",tokenauth=true" } else { "" });
-        Login { mechanism, nonce: nonce.to_owned(), first: format!("n={name},r={nonce}{extension}") }
-    }
-
-    /// Returns the client-first message.
-    pub fn first(&self) -> Vec<u8> {
-        format!("{HEADER}{}", self.first).into()
-    }
-
-    /// Returns the client-final message and the expected server-final message, or `None` if `challenge` is invalid.
-    pub fn last(&self, challenge: &[u8], password: &str) -> Option<(Vec<u8>, Vec<u8>)> {
-        let challenge = text(challenge)?;
-        let attribute = |name| challenge.split(',').find_map(|attribute| attribute.strip_prefix(name));
-        let nonce = attribute("r=").filter(|nonce| nonce.starts_with(&self.nonce))?;
-        let iterations = attribute("i=")?
-            .parse()
-            .ok()
-            .filter(|rounds: &NonZeroU32| rounds.get() >= MIN_ITERATIONS.unsigned_abs())?;
-        let salted = hi(self.mechanism, password, &BASE64_STANDARD.decode(attribute("s=")?).ok()?, iterations);
-        let credential = ScramCredential::new(self.mechanism, &[], &salted, 0);
-        let signed = format!("c={},r={nonce}", BASE64_STANDARD.encode(HEADER));
-        let auth_message = format!("{},{challenge},{signed}", self.first);
-        let proof = xor(
-            &self.mechanism.hmac(&salted, b"Client Key"),
-            &self.mechanism.hmac(&credential.stored_key, auth_message.as_bytes()),
-        );
-        Some((
-            format!("{signed},p={}", BASE64_STANDARD.encode(proof)).into(),
-            verifier(self.mechanism, &credential, &auth_message).into(),
-        ))
+    SaltedPassword {
+        iterations: MIN_ITERATIONS,
+        salted_password: salted_password(mechanism, password, &salt, rounds),
+        salt,
     }
 }
 
@@ -242,17 +191,6 @@ mod tests {
 
     fn context(image: &MetadataImage) -> SaslContext<'_> {
         SaslContext { image, token_key: None, now_ms: 0, random: &|| 7 }
-    }
-
-    #[test]
-    fn client_matches_rfc_7677_example() {
-        let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-        let login = Login::new(Sha256, "user", false, &nonce[..20]);
-        let (last, response) = login
-            .last(format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096").as_bytes(), "pencil")
-            .expect("the challenge is valid");
-        assert_eq!(last, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=").as_bytes());
-        assert_eq!(response, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]

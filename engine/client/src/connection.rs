@@ -1,0 +1,189 @@
+//! A connection to one broker: framing, version negotiation, and single requests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::{Bytes, BytesMut};
+use engine_runtime::io::{Io, Stream};
+use wire::protocol::frame::{PREFIX_BYTES, declared_size};
+use wire::protocol::messages::api_versions::ApiVersionsRequest;
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeader, next_frame, request_frame};
+
+use super::error::{check, retriable, within};
+use super::{Broker, Cluster};
+
+/// The client id sent in every request.
+pub const CLIENT_ID: &str = "loadgen";
+/// Maximum response size in bytes.
+const MAX_FRAME: usize = 1 << 30;
+/// Read buffer size in bytes when the size of the next frame is unknown.
+const READ_BYTES: usize = 64 << 10;
+/// How long connecting may take, including TLS and SASL.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the highest version of an API that loadgen uses.
+fn max_version(key: ApiKey) -> i16 {
+    match key {
+        // Later versions only rearrange the fields.
+        ApiKey::LeaveGroup => 2,
+        ApiKey::FindCoordinator => 3,
+        ApiKey::DeleteTopics => 5,
+        // Later versions belong to transaction version 2 (KIP-890), which many brokers do not have.
+        ApiKey::AddPartitionsToTxn | ApiKey::EndTxn => 3,
+        ApiKey::InitProducerId => 4,
+        _ => *key.versions().end(),
+    }
+}
+
+/// The version range that a broker supports for each API key.
+#[derive(Debug, Clone, Default)]
+pub struct Versions(BTreeMap<i16, (i16, i16)>);
+
+impl Versions {
+    /// Returns the highest version of the API that both the broker and loadgen support.
+    pub fn highest(&self, key: ApiKey) -> Result<i16> {
+        let ours = *key.versions().start()..=max_version(key);
+        let (min, max) =
+            *self.0.get(&key.code()).with_context(|| format!("the broker does not support the {} API", key.name()))?;
+        let version = max.min(*ours.end());
+        ensure!(
+            version >= min.max(*ours.start()),
+            "no common version: the broker supports {} versions {min} to {max}, loadgen supports {ours:?}",
+            key.name()
+        );
+        Ok(version)
+    }
+}
+
+/// The read half of a connection, which splits the stream into frames.
+pub struct FrameReader {
+    stream: Stream,
+    buffer: BytesMut,
+}
+
+impl FrameReader {
+    /// Reads the next frame. Not cancel-safe: dropping the future loses buffered data.
+    pub async fn next(&mut self) -> Result<Bytes> {
+        loop {
+            if let Some(frame) = next_frame(&mut self.buffer, MAX_FRAME)? {
+                return Ok(frame);
+            }
+            let known = declared_size(&self.buffer, MAX_FRAME)?.map_or(0, |size| size + PREFIX_BYTES);
+            let wanted = known.max(self.buffer.len() + PREFIX_BYTES);
+            if self.buffer.capacity() < wanted || self.buffer.capacity() == self.buffer.len() {
+                self.buffer.reserve(wanted.max(READ_BYTES) - self.buffer.len());
+            }
+            let (result, buffer) = self.stream.read(std::mem::take(&mut self.buffer)).await;
+            self.buffer = buffer;
+            if result.context("failed while reading from the broker")? == 0 {
+                return Err(retriable("the broker closed the connection"));
+            }
+        }
+    }
+}
+
+/// Decodes the response to the request of type `R` that had `correlation_id`.
+pub fn decode<'q, 'r, R: Request<'q>>(frame: &'r [u8], version: i16, correlation_id: i32) -> Result<R::Response<'r>> {
+    let mut d = Decoder::new(frame);
+    let returned = ResponseHeader::decode(&mut d, R::API_KEY, version)?.correlation_id;
+    ensure!(returned == correlation_id, "the response has correlation id {returned}, expected {correlation_id}");
+    let body = R::Response::decode(&mut d, version)
+        .with_context(|| format!("failed while decoding the response to {} version {version}", R::NAME))?;
+    d.finish()?;
+    Ok(body)
+}
+
+/// An authenticated connection with negotiated API versions. It is unusable after a network error or a timeout.
+pub struct Connection {
+    /// The write half, for callers that keep several requests in flight.
+    pub stream: Stream,
+    /// The read half.
+    pub reader: FrameReader,
+    /// The API versions that the broker supports.
+    pub versions: Versions,
+    /// How long [`Connection::receive`] waits.
+    pub timeout: Duration,
+    /// The correlation id of the latest request.
+    pub correlation_id: i32,
+    io: Io,
+}
+
+impl Connection {
+    pub(crate) async fn open(io: &Io, broker: &Broker, cluster: &Cluster) -> Result<Connection> {
+        let open = async {
+            let stream = io.connect(broker.address).await?;
+            let stream = cluster.security.encrypt(stream, &broker.host).await.context("the TLS handshake failed")?;
+            let reader = FrameReader { stream: stream.clone(), buffer: BytesMut::with_capacity(READ_BYTES) };
+            let (versions, timeout) = (Versions::default(), cluster.timeout);
+            let mut connection = Connection { stream, reader, versions, timeout, correlation_id: 0, io: io.clone() };
+            connection.negotiate().await?;
+            if let Some(credentials) = &cluster.security.credentials {
+                credentials.authenticate(io, &mut connection).await?;
+            }
+            Ok(connection)
+        };
+        within(io, CONNECT_TIMEOUT.min(cluster.timeout), open).await
+    }
+
+    async fn negotiate(&mut self) -> Result<()> {
+        let request = ApiVersionsRequest {
+            client_software_name: CLIENT_ID.into(),
+            client_software_version: env!("CARGO_PKG_VERSION").into(),
+            ..Default::default()
+        };
+        // A broker that does not support this request version responds in version 0 (KIP-511).
+        let mut version = 3;
+        let frame = loop {
+            self.send(&request, version).await?;
+            let frame = self.receive().await?;
+            if version == 0 || frame.get(4..6) != Some(&i16::from(ErrorCode::UnsupportedVersion).to_be_bytes()) {
+                break frame;
+            }
+            version = 0;
+        };
+        let response = decode::<ApiVersionsRequest<'_>>(&frame, version, self.correlation_id)?;
+        check(response.error_code)?;
+        self.versions.0 =
+            response.api_keys.iter().map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
+        Ok(())
+    }
+
+    /// Sends a request without waiting for its response.
+    pub async fn send<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<()> {
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        let chunks = request_frame(version, self.correlation_id, Some(CLIENT_ID), request)?;
+        self.stream.write(chunks).await.context("failed while writing to the broker")
+    }
+
+    /// Reads the next response frame.
+    pub async fn receive(&mut self) -> Result<Bytes> {
+        within(&self.io, self.timeout, self.reader.next()).await
+    }
+
+    /// Sends a request in the highest common version, and passes the response to `read`.
+    pub(crate) async fn call<'q, R: Request<'q>, T>(
+        &mut self,
+        request: &R,
+        read: impl FnOnce(R::Response<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let version = self.versions.highest(R::API_KEY)?;
+        self.send(request, version).await?;
+        let frame = self.receive().await?;
+        read(decode::<R>(&frame, version, self.correlation_id)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_highest_common_version_is_chosen() {
+        let versions = Versions(BTreeMap::from([(0, (0, 12)), (1, (2, 99)), (3, (50, 60))]));
+        assert_eq!(versions.highest(ApiKey::Produce).unwrap(), 12);
+        assert_eq!(versions.highest(ApiKey::Fetch).unwrap(), *ApiKey::Fetch.versions().end());
+        assert!(versions.highest(ApiKey::Metadata).is_err());
+        assert!(versions.highest(ApiKey::CreateTopics).is_err());
+    }
+}

@@ -1,0 +1,67 @@
+//! A connection that follows the coordinator of a group or a transactional id.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::{ErrorCode, Request};
+
+use super::connection::Connection;
+use super::error::{check, code_of};
+use super::{Broker, Client};
+
+/// The key types of FindCoordinator.
+#[derive(Clone, Copy)]
+pub(crate) enum KeyType {
+    Group = 0,
+    Transaction = 1,
+}
+
+pub(crate) struct Coordinator<'a> {
+    client: &'a Client,
+    key_type: KeyType,
+    key: &'a str,
+    connection: Option<Connection>,
+}
+
+impl<'a> Coordinator<'a> {
+    pub(crate) fn new(client: &'a Client, key_type: KeyType, key: &'a str) -> Self {
+        Coordinator { client, key_type, key, connection: None }
+    }
+
+    /// Sends a request, and repeats it after retriable errors, including those that `read` returns.
+    pub(crate) async fn call<'q, R: Request<'q>, T>(
+        &mut self,
+        request: &R,
+        read: impl Fn(R::Response<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let client = self.client;
+        let attempt = async || {
+            let mut connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => self.connect().await?,
+            };
+            let result = connection.call(request, &read).await;
+            let has_moved = result.as_ref().is_err_and(|error| {
+                matches!(code_of(error), None | Some(ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable))
+            });
+            self.connection = (!has_moved).then_some(connection);
+            result
+        };
+        client.retry(attempt).await.with_context(|| format!("{} failed", R::API_KEY.name()))
+    }
+
+    async fn connect(&self) -> Result<Connection> {
+        let request =
+            FindCoordinatorRequest { key: self.key.into(), key_type: self.key_type as i8, ..Default::default() };
+        let found = self.client.call_any(&request, |response| {
+            check(response.error_code)?;
+            Ok((response.host.into_owned(), response.port))
+        });
+        let (host, port) = found.await?;
+        let mut connection = self.client.connect(&Broker::resolve(&self.client.io, &host, port).await?).await?;
+        // Leave time for a retry if the coordinator hangs, but allow for the initial delay of a rebalance.
+        connection.timeout = (connection.timeout / 2).max(Duration::from_secs(10));
+        Ok(connection)
+    }
+}

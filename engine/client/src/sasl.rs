@@ -1,0 +1,61 @@
+//! Logs in on a connection with SASL PLAIN (RFC 4616) or SCRAM.
+
+use anyhow::{Context, Result, ensure};
+use engine_runtime::io::Io;
+use engine_runtime::scram::ScramMechanism;
+use wire::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use wire::protocol::messages::sasl_handshake::SaslHandshakeRequest;
+
+use super::connection::Connection;
+use super::error::check_with_message;
+use super::scram::Login;
+
+/// A user with a password and a SASL mechanism.
+pub struct Credentials {
+    /// `None` selects PLAIN.
+    pub scram: Option<ScramMechanism>,
+    /// The name without the prefix `User:`.
+    pub user: String,
+    /// With SCRAM, the password itself is never sent.
+    pub password: String,
+}
+
+impl Credentials {
+    /// Logs in on a connection that has just negotiated its API versions.
+    pub(crate) async fn authenticate(&self, io: &Io, connection: &mut Connection) -> Result<()> {
+        let name = match self.scram {
+            None => "PLAIN",
+            Some(ScramMechanism::Sha256) => "SCRAM-SHA-256",
+            Some(ScramMechanism::Sha512) => "SCRAM-SHA-512",
+        };
+        let request = SaslHandshakeRequest { mechanism: name.into() };
+        let (code, offered) =
+            connection.call(&request, |response| Ok((response.error_code, response.mechanisms.join(", ")))).await?;
+        ensure!(code == 0 || !offered.is_empty(), "the listener does not use SASL; omit --user");
+        ensure!(code == 0, "the broker does not offer {name}; set --sasl-mechanism to one of {offered}");
+        let result = match self.scram {
+            None => exchange(connection, format!("\0{}\0{}", self.user, self.password).into()).await.map(drop),
+            Some(mechanism) => self.log_in_with_scram(io, connection, mechanism).await,
+        };
+        result.with_context(|| format!("the login as {:?} failed; check the user name and password", self.user))
+    }
+
+    async fn log_in_with_scram(&self, io: &Io, connection: &mut Connection, mechanism: ScramMechanism) -> Result<()> {
+        let nonce = format!("{:016x}{:016x}", io.random_u64(), io.random_u64());
+        let login = Login::new(mechanism, &self.user, false, &nonce);
+        let challenge = exchange(connection, login.first()).await?;
+        let (last, verifier) =
+            login.last(&challenge, &self.password).context("the broker's SCRAM challenge is invalid")?;
+        ensure!(exchange(connection, last).await? == verifier, "the broker's SCRAM signature is wrong");
+        Ok(())
+    }
+}
+
+async fn exchange(connection: &mut Connection, message: Vec<u8>) -> Result<Vec<u8>> {
+    let request = SaslAuthenticateRequest { auth_bytes: message.into() };
+    let reply = connection.call(&request, |response| {
+        check_with_message(response.error_code, response.error_message.as_deref())?;
+        Ok(response.auth_bytes.into_owned())
+    });
+    reply.await
+}

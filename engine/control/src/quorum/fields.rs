@@ -1,0 +1,64 @@
+//! The encoding of the parts of controller requests and replies between nodes.
+//!
+//! See [`crate::link::field`] for how to add a field or a variant.
+
+use crate::controller::brokers::{Fencing, Registration, SuspectLogs};
+use crate::controller::elections::{ElectionType, Reassignment};
+use crate::controller::features::FeatureUpdate;
+use crate::controller::node_info::NodeAnnouncement;
+use crate::controller::operations::load::LoadReport;
+use crate::controller::operations::steps::{Move, Step};
+use crate::controller::quotas::QuotaAlteration;
+use crate::controller::scram::{SaltedPassword, ScramAlteration};
+use crate::controller::sessions::Heartbeat;
+use crate::controller::voters::{NodeState, QuorumState};
+use crate::controller::{
+    ConfigChange, ConfigEntry, ConfigResource, ConfigSynonym, CreatedTopic, DeletedTopic, NewPartitions, NewTopic,
+    NewTopicState, ProducerIds, TopicName,
+};
+use crate::link::field::{fields, sent_as, variants};
+
+variants!(Step {
+    1 => Start { goal, cause, throttle, queued, now_ms },
+    2 => Advance { id, start, revert, queued },
+    3 => MoveLeaders,
+    4 => AddVoter(id, node, voter),
+    5 => RemoveVoter(id, node),
+    6 => End { id, state, outcome, now_ms },
+    7 => SetThrottle(id, throttle),
+    8 => Undrain(node, now_ms),
+});
+fields!(Move { id, from, to, bytes });
+fields!(LoadReport { disk, max_replica_bytes, sizes, counts_overhead });
+
+fields!(NewTopic { name, partitions, replication_factor, assignments, configs });
+fields!(TopicName { name, id });
+fields!(NewPartitions { name, count, assignments });
+fields!(CreatedTopic { name, result });
+fields!(NewTopicState { id, partitions, replication_factor, configs });
+fields!(DeletedTopic { name, id, result });
+fields!(ProducerIds { first, count });
+
+sent_as!(
+    ConfigResource: (i8, String),
+    |resource| (resource.to_wire().0, resource.to_wire().1.to_owned()),
+    |(kind, name)| Some(ConfigResource::from_wire(kind, name))
+);
+fields!(ConfigChange { name, operation, value });
+fields!(ConfigEntry { name, value, source, read_only, is_sensitive, kind, synonyms });
+fields!(ConfigSynonym { name, value, source });
+
+fields!(NodeAnnouncement { id, directory_id, address, node_info });
+fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
+fields!(Registration { broker, directories, suspect_logs, is_disk_replaced });
+fields!(SuspectLogs { unverified_ends, only_known, with_gaps, disk_generation, relies_on_other_replicas });
+fields!(Fencing { brokers, witnesses });
+variants!(ElectionType { 0 => Preferred, 1 => Unclean });
+fields!(Reassignment { topic, partition, replicas });
+fields!(QuorumState { leader, term, committed, nodes });
+fields!(NodeState { id, directory_id, is_voter, applied, last_contact_ms, caught_up_ms });
+
+fields!(QuotaAlteration { entity, values });
+fields!(ScramAlteration { user, mechanism, secret });
+fields!(SaltedPassword { iterations, salt, salted_password });
+fields!(FeatureUpdate { name, level, upgrade_type });

@@ -1,0 +1,119 @@
+//! Group coordinator settings. Each field corresponds to a Kafka broker config.
+
+use super::assignor::Assignor;
+use crate::limits::MAX_GROUP_MEMBERS;
+
+/// The settings of the group coordinator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupConfig {
+    /// How long a new classic group waits for more members (`group.initial.rebalance.delay.ms`).
+    pub initial_rebalance_delay_ms: u64,
+    /// Shortest session timeout that a classic member may request (`group.min.session.timeout.ms`).
+    pub min_session_timeout_ms: i32,
+    /// Longest session timeout that a classic member may request (`group.max.session.timeout.ms`).
+    pub max_session_timeout_ms: i32,
+    /// Maximum number of members in a classic group (`group.max.size`).
+    pub max_size: usize,
+    /// Maximum length of a committed offset's metadata (`offset.metadata.max.bytes`).
+    pub max_metadata_len: usize,
+    /// How long committed offsets are retained, in milliseconds (`offsets.retention.minutes`).
+    pub retention_ms: i64,
+    /// Interval between checks for expired offsets (`offsets.retention.check.interval.ms`).
+    pub retention_check_interval_ms: u64,
+    /// Settings for consumer groups (KIP-848).
+    pub consumer: ConsumerConfig,
+    /// Settings for share groups (KIP-932).
+    pub share: ShareGroupConfig,
+}
+
+/// The settings for share groups (KIP-932).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShareGroupConfig {
+    /// How long a member may go without a heartbeat (`group.share.session.timeout.ms`).
+    pub session_timeout_ms: u64,
+    /// The heartbeat interval given to members (`group.share.heartbeat.interval.ms`).
+    pub heartbeat_interval_ms: i32,
+    /// Maximum number of members (`group.share.max.size`).
+    pub max_size: usize,
+}
+
+/// The settings for consumer groups (KIP-848).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsumerConfig {
+    /// How long a member may go without a heartbeat (`group.consumer.session.timeout.ms`).
+    pub session_timeout_ms: u64,
+    /// The heartbeat interval given to members (`group.consumer.heartbeat.interval.ms`).
+    pub heartbeat_interval_ms: i32,
+    /// Maximum number of members (`group.consumer.max.size`).
+    pub max_size: usize,
+    /// The enabled assignors (`group.consumer.assignors`). The first is the default.
+    pub assignors: Vec<Assignor>,
+    /// How often each subscription regex is matched against the topic names again
+    /// (`group.consumer.regex.refresh.interval.ms`).
+    pub regex_refresh_ms: u64,
+    /// Whether a classic group may be upgraded to a consumer group (`group.consumer.migration.policy`).
+    pub may_upgrade: bool,
+    /// Whether a consumer group may be downgraded to a classic group (`group.consumer.migration.policy`).
+    pub may_downgrade: bool,
+}
+
+impl GroupConfig {
+    /// Builds the settings from `number` and `text`, which look up a broker config by its Kafka name.
+    pub fn new(number: impl Fn(&'static str) -> i64, text: impl Fn(&'static str) -> String) -> GroupConfig {
+        let int = |name| i32::try_from(number(name)).unwrap_or(i32::MAX);
+        let positive = |name| u64::try_from(number(name)).unwrap_or(0);
+        let max_size = |name| usize::try_from(number(name)).unwrap_or(0).min(MAX_GROUP_MEMBERS);
+        let assignors = text("group.consumer.assignors");
+        let policy = text("group.consumer.migration.policy").to_ascii_lowercase();
+        let allows = |direction: &str| policy == "bidirectional" || policy == direction;
+        let consumer = ConsumerConfig {
+            session_timeout_ms: positive("group.consumer.session.timeout.ms"),
+            heartbeat_interval_ms: int("group.consumer.heartbeat.interval.ms"),
+            max_size: max_size("group.consumer.max.size"),
+            assignors: assignors.split(',').filter_map(|name| Assignor::from_name(name.trim())).collect(),
+            regex_refresh_ms: positive("group.consumer.regex.refresh.interval.ms"),
+            may_upgrade: allows("upgrade"),
+            may_downgrade: allows("downgrade"),
+        };
+        GroupConfig {
+            initial_rebalance_delay_ms: positive("group.initial.rebalance.delay.ms"),
+            min_session_timeout_ms: int("group.min.session.timeout.ms"),
+            max_session_timeout_ms: int("group.max.session.timeout.ms"),
+            max_size: max_size("group.max.size"),
+            max_metadata_len: usize::try_from(number("offset.metadata.max.bytes")).unwrap_or(0),
+            retention_ms: number("offsets.retention.minutes").saturating_mul(60_000),
+            retention_check_interval_ms: positive("offsets.retention.check.interval.ms").max(1),
+            consumer,
+            share: ShareGroupConfig {
+                session_timeout_ms: positive("group.share.session.timeout.ms"),
+                heartbeat_interval_ms: int("group.share.heartbeat.interval.ms"),
+                max_size: max_size("group.share.max.size"),
+            },
+        }
+    }
+}
+
+impl Default for GroupConfig {
+    /// Kafka 4.1's defaults.
+    fn default() -> GroupConfig {
+        GroupConfig {
+            initial_rebalance_delay_ms: 3000,
+            min_session_timeout_ms: 6000,
+            max_session_timeout_ms: 1_800_000,
+            max_size: i32::MAX as usize,
+            max_metadata_len: 4096,
+            retention_ms: 7 * 24 * 3_600_000,
+            retention_check_interval_ms: 600_000,
+            consumer: ConsumerConfig {
+                session_timeout_ms: 45_000,
+                heartbeat_interval_ms: 5000,
+                max_size: i32::MAX as usize,
+                assignors: vec![Assignor::Uniform, Assignor::Range],
+                regex_refresh_ms: 600_000,
+                may_upgrade: true,
+                may_downgrade: true,
+            },
+            share: ShareGroupConfig { session_timeout_ms: 45_000, heartbeat_interval_ms: 5000, max_size: 200 },
+        }
+    }
+}

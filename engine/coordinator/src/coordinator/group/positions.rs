@@ -1,0 +1,95 @@
+//! Lists the groups with their committed offsets and baselines, so that their lag can be measured.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use super::baselines::Baseline;
+use super::{Group, GroupCoordinator};
+use crate::coordinator::Topics;
+use crate::coordinator::offsets::FetchedOffset;
+use crate::ids::PartitionId;
+use crate::protocol::Uuid;
+
+/// A group's state, and the partitions that it consumes.
+#[derive(Debug, Clone, PartialEq)]
+pub struct GroupPositions {
+    /// The group's id.
+    pub id: String,
+    /// Kafka's name of the group's state.
+    pub state: &'static str,
+    /// The number of the group's members.
+    pub members: usize,
+    /// The generation or group epoch.
+    pub epoch: i32,
+    /// True for a share group, whose offsets the share coordinators store.
+    pub is_share: bool,
+    /// Sorted by topic name and index.
+    pub partitions: Vec<Position>,
+}
+
+/// A group's position in one partition, as far as the group coordinator knows it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Position {
+    /// The partition's topic.
+    pub topic_id: Uuid,
+    /// The partition's index.
+    pub partition: i32,
+    /// `None` if the group has committed no offset here.
+    pub committed: Option<i64>,
+    /// `None` if the coordinator had no memory for it.
+    pub baseline: Option<Baseline>,
+}
+
+impl Position {
+    /// Returns the partition.
+    pub fn id(&self) -> PartitionId {
+        PartitionId { topic_id: self.topic_id, partition: self.partition }
+    }
+}
+
+impl GroupCoordinator {
+    /// Returns the groups whose ids follow `after`, until they have `limit` partitions. A group is never split.
+    pub fn positions(&self, topics: &Topics, after: Option<&str>, limit: usize) -> Vec<GroupPositions> {
+        let mut page = Vec::new();
+        let mut size = 0;
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let ids = self.groups.range::<str, _>((from, Bound::Unbounded)).map(|(id, _)| id);
+        for group in ids.filter_map(|id| self.positions_of(topics, id)) {
+            size += 1 + group.partitions.len();
+            page.push(group);
+            if size >= limit {
+                break;
+            }
+        }
+        page
+    }
+
+    /// Returns the positions of group `id` in all partitions of its topics, or `None` if there is no such group.
+    pub(super) fn positions_of(&self, topics: &Topics, id: &str) -> Option<GroupPositions> {
+        let group = self.groups.get(id)?;
+        let mut names = BTreeSet::from_iter(self.baselines.topics(id).chain(self.offsets.topics_of(id)));
+        let (state, members, epoch) = match group {
+            Group::Classic(group) => (group.state().name(), group.members().len(), group.generation()),
+            Group::Consumer(group) => (group.state(), group.len(), group.epoch()),
+            Group::Share(group) => {
+                names.extend(group.topics_with_state());
+                (group.state(), group.len(), group.epoch())
+            }
+        };
+        let mut partitions = Vec::new();
+        for name in names {
+            let Some(topic) = topics.get(name) else { continue };
+            let baselines = self.baselines.get(id, name);
+            partitions.extend((0..topic.partitions).map(|partition| {
+                let committed = match self.offsets.fetch(id, name, partition, false) {
+                    FetchedOffset::Committed(committed) if committed.offset >= 0 => Some(committed.offset),
+                    _ => None,
+                };
+                let baseline = baselines.map(|it| it.get(topic.id, partition));
+                Position { topic_id: topic.id, partition, committed, baseline }
+            }));
+        }
+        let is_share = matches!(group, Group::Share(_));
+        Some(GroupPositions { id: id.to_owned(), state, members, epoch, is_share, partitions })
+    }
+}

@@ -1,0 +1,909 @@
+//! A core's memory budget. It is divided into *classes*: categories of use such as requests, responses and producer
+//! state, each with its own limit. This is accounting only: the module neither allocates nor knows what the bytes are
+//! for.
+//!
+//! Code reserves memory before it holds data whose size clients control. If the class is full, that code waits, uses
+//! less, evicts other data or rejects the request.
+//!
+//! The cache of recently appended batches gives up memory to other classes. The overhead of partitions and connections
+//! comes out of its share. Groups and transactional ids may grow into the rest of that share, which makes the cache
+//! evict more.
+//!
+//! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions:
+//!
+//! - A reservation may grow freely while it is the only one in its class.
+//! - To prevent deadlock, one reservation per class at a time may exceed the limit. This is called the *overdraft*; see
+//!   [`Reservation::grow_or_overdraw`].
+//!
+//! Both exceptions apply on every core at once. A use above [`MemoryBudget::oversized_bytes`] therefore also needs a
+//! permit from the node's [`Allowance`].
+
+mod allowance;
+pub mod heap;
+mod queue;
+mod spare;
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use crate::costs::Gauge;
+use crate::limits::{
+    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
+};
+pub use allowance::Ticket;
+pub use allowance::{Allowance, Claim, Permit};
+use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
+pub use spare::{Loan, SpareMemory};
+
+/// A category of memory use. Each class has its own limit, so that none can starve another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(usize)]
+pub enum Class {
+    /// Memory for small client requests. It is reserved before a request's body is read, and held until the response is
+    /// ready.
+    RequestsSmall,
+    /// Memory for client requests of ordinary size. Small and large requests have their own budgets.
+    Requests,
+    /// Memory for large client requests. They have their own budget, so that they cannot block ordinary requests.
+    RequestsLarge,
+    /// Memory for small responses, held until they are written to the connection.
+    ResponsesSmall,
+    /// Memory for responses too large for `ResponsesSmall`, held until they are written to the connection.
+    Responses,
+    /// Memory for finished responses that are waiting because their regular budget, `ResponsesSmall` or `Responses`, is
+    /// full. They already occupy memory, so they are counted here in the meantime.
+    ResponsesWaiting,
+    /// Memory for appended batches that have not been *drained* yet: written from the write-ahead journal to their
+    /// segment file.
+    Undrained,
+    /// Memory for caching the newest batches of each log (its tail), so that consumers can read them without disk I/O.
+    /// Counts only batches that have already been written to a segment file.
+    TailCache,
+    /// Per-partition state of idempotent and transactional producers.
+    Producers,
+    /// Per-partition state of incremental fetch sessions.
+    FetchSessions,
+    /// Per-partition state of share sessions.
+    ShareSessions,
+    /// Memory for requests that are waiting for new records. A request is charged for each partition that it waits on.
+    Purgatory,
+    /// Groups, their members and their offsets, and the states of share partitions.
+    Groups,
+    /// Memory for the state of transactional ids and open transactions.
+    Transactions,
+    /// Memory for the indexes of rolled segments that are kept open for reading.
+    Indexes,
+    /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
+    RequestProcessing,
+    /// The fixed memory overhead of each partition, and this core's part of the configs, ACLs, quotas and credentials.
+    /// The amounts are based on measurements.
+    Partitions,
+    /// Memory for the key-to-offset map that log compaction builds.
+    Compaction,
+    /// Memory for the indexes of active segments that are open for writing.
+    OpenSegments,
+    /// The fixed memory overhead of each connection. The amount is based on measurements of idle connections.
+    Connections,
+    /// Memory for records that were read from disk ahead of a sequential reader.
+    ReadAhead,
+    /// Buffers that the kernel may still read for zero-copy sends.
+    ZeroCopy,
+    /// The caches and upload buffers of tiered storage.
+    Remote,
+    /// The indexes of append times, and the measurements of consumer lag.
+    Lag,
+    /// This core's part of the memory that the HTTP server uses on other threads.
+    Http,
+    /// The decoded forms of the requests that are being handled, and the responses that are being built for them.
+    DecodedRequests,
+}
+
+impl Class {
+    /// All memory categories, in discriminant order.
+    pub const ALL: [Class; 26] = [
+        Class::RequestsSmall,
+        Class::Requests,
+        Class::RequestsLarge,
+        Class::ResponsesSmall,
+        Class::Responses,
+        Class::ResponsesWaiting,
+        Class::Undrained,
+        Class::TailCache,
+        Class::Producers,
+        Class::FetchSessions,
+        Class::ShareSessions,
+        Class::Purgatory,
+        Class::Groups,
+        Class::Transactions,
+        Class::Indexes,
+        Class::RequestProcessing,
+        Class::Partitions,
+        Class::Compaction,
+        Class::OpenSegments,
+        Class::Connections,
+        Class::ReadAhead,
+        Class::ZeroCopy,
+        Class::Remote,
+        Class::Lag,
+        Class::Http,
+        Class::DecodedRequests,
+    ];
+
+    fn index(self) -> usize {
+        self as usize
+    }
+
+    /// Returns true if this class holds long-lived state, which cannot give way to an oversized use.
+    fn is_pinned(self) -> bool {
+        use Class::*;
+        matches!(self, Groups | Transactions | Producers | FetchSessions | ShareSessions | Partitions | Connections)
+    }
+
+    /// Returns true if this class serves an optimization that is skipped when memory is short.
+    fn is_optional(self) -> bool {
+        matches!(
+            self,
+            Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag | Class::Http | Class::DecodedRequests
+        )
+    }
+
+    /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
+    /// batches.
+    ///
+    /// This is allowed for state that cannot be evicted, and for work that briefly needs a lot of memory. The cache is
+    /// the lender because shrinking it costs only performance.
+    fn may_borrow(self) -> bool {
+        matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
+            || self.is_optional()
+    }
+}
+
+/// The number of equal shares into which a core's memory is divided. The budgets for requests, responses and other uses
+/// are given in these shares.
+const TOTAL_SHARES: u64 = 64;
+
+/// Returns the number of shares of a core's memory that the category `class` may use. One share is 1/64 of that memory.
+/// Unassigned shares go to the pool of reusable buffers; see [`crate::limits::POOL_SHARE`].
+const fn class_shares(class: Class) -> u64 {
+    match class {
+        // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
+        Class::RequestsSmall => 2,
+        // In-flight requests of ordinary producers.
+        Class::Requests => 5,
+        // The same amount again, so that slow senders of large requests block only each other.
+        Class::RequestsLarge => 5,
+        // Separate, so that clients that do not read their responses block only responses of the same class.
+        Class::ResponsesSmall => 2,
+        // Lagging consumers read 1 MiB at a time; buffering more does not make the disks faster.
+        Class::Responses => 8,
+        // A log is drained at 512 KiB, so with 1 GiB per core this fits hundreds of busy logs.
+        Class::Undrained => 10,
+        // The remaining shares; see also `TAIL_IDLE_MEMORY_DIVISOR`.
+        Class::TailCache => 11,
+        // 167,000 producers with 1 GiB per core; see `PRODUCER_BYTES`.
+        Class::Producers => 4,
+        // 60,000 partitions with 1 GiB per core; see `FETCH_SESSION_PARTITION_BYTES`.
+        Class::FetchSessions => 1,
+        // Share sessions need less per partition than fetch sessions.
+        Class::ShareSessions => 1,
+        // About 75,000 awaited partitions with 1 GiB per core; see `WAITER_BYTES`.
+        Class::Purgatory => 2,
+        // Members, subscriptions and committed offsets: 300,000 offsets with 1 GiB per core.
+        Class::Groups => 4,
+        // Over a million idle ids, or 15,000 open transactions, with 1 GiB per core.
+        Class::Transactions => 3,
+        // With 1 GiB per core: the indexes of about twenty 1 GiB segments, or of thousands of small ones.
+        Class::Indexes => 1,
+        // Requests that need more run one at a time; the memory soon moves to a response or to the purgatory.
+        Class::RequestProcessing => 1,
+        // These borrow from the tail cache's share, all of it if necessary.
+        Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
+        // These borrow a limited part of the tail cache's share; see `SpareMemory`.
+        Class::ReadAhead | Class::ZeroCopy | Class::Lag => 0,
+        // Borrows up to seven shares from the tail cache; see `remote::memory`.
+        Class::Remote => 0,
+        // Borrows from the tail cache. The HTTP server enforces its own limit.
+        Class::Http => 0,
+        // Borrows from the tail cache. A request that finds nothing to borrow waits for memory of another class.
+        Class::DecodedRequests => 0,
+        // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
+        Class::ResponsesWaiting => 0,
+    }
+}
+
+/// Returns how many bytes a core may spend on the fixed memory overhead of its partitions. `memory_bytes` is the core's
+/// total memory.
+fn bytes_for_partitions(memory_bytes: u64) -> usize {
+    let shares = class_shares(Class::TailCache);
+    (memory_bytes.max(MIN_MEMORY_PER_CORE) / TOTAL_SHARES * shares) as usize
+}
+
+/// Returns the maximum number of partitions for a broker with `cores` cores of `memory_bytes` each.
+#[inline]
+pub fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
+    bytes_for_partitions(memory_bytes) * cores / PARTITION_BYTES
+}
+
+/// Returns the maximum number of connections for a core: as many as fit in half of `memory_bytes`, at
+/// `connection_bytes` each.
+///
+/// That half is not set aside for connections, so memory is overcommitted. This is acceptable because workloads with so
+/// many connections use little memory for most other purposes.
+#[inline]
+pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
+    memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
+}
+
+/// Returns the memory limit for configs, ACLs, quotas and credentials on a broker with `cores` cores of `memory_bytes`
+/// each.
+#[inline]
+pub fn max_setting_bytes(memory_bytes: u64, cores: usize) -> usize {
+    (memory_bytes.max(MIN_MEMORY_PER_CORE) / SETTINGS_MEMORY_DIVISOR) as usize * cores
+}
+
+/// Returns the total memory that a broker needs to host `partitions` partitions, in bytes.
+#[inline]
+pub fn memory_for_partitions(partitions: usize) -> u64 {
+    partitions as u64 * PARTITION_BYTES as u64 * TOTAL_SHARES / class_shares(Class::TailCache)
+}
+
+/// One core's memory limits and usage for each category of use (`Class`). Clones share the same budget.
+#[derive(Clone)]
+pub struct MemoryBudget(Rc<CoreBudget>);
+
+struct CoreBudget {
+    classes: [ClassBudget; Class::ALL.len()],
+    allowance: RefCell<Allowance>,
+    /// The number of cores that share `allowance`.
+    cores: Cell<usize>,
+}
+
+#[derive(Default)]
+struct ClassBudget {
+    limit: usize,
+    used: Cell<usize>,
+    /// The number of reservations that currently hold at least one byte of this budget.
+    holders: Cell<usize>,
+    /// The reservations waiting for memory.
+    queue: WaitQueue,
+    /// True while a reservation holds the *overdraft*: the right to exceed this memory budget's limit. Only one can
+    /// hold it at a time. It lets one task proceed when all would otherwise wait for each other's memory.
+    overdraft_taken: Cell<bool>,
+    /// The total size in bytes of the reservation that holds the *overdraft*, or 0 if none does. The overdraft is the
+    /// right to exceed this memory budget's limit. It lets one task proceed when all would otherwise wait for each
+    /// other's memory.
+    overdraft_bytes: Cell<usize>,
+}
+
+impl MemoryBudget {
+    /// Creates a core's memory budget by dividing `memory_bytes` among categories such as requests and responses.
+    ///
+    /// A value below [`MIN_MEMORY_PER_CORE`] is raised to that minimum, except when sizing these two categories:
+    /// - cached record batches
+    /// - batches waiting to be written to a segment file
+    pub fn new(memory_bytes: u64) -> MemoryBudget {
+        let limits = Class::ALL.map(|class| {
+            let memory = match class {
+                Class::TailCache | Class::Undrained => memory_bytes,
+                Class::Partitions => return bytes_for_partitions(memory_bytes),
+                // Connections are limited across all cores together, and closing them can leave the cores unevenly
+                // loaded.
+                Class::Connections => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize,
+                // All members of a group get their responses at once, and these fit in twice the memory for groups.
+                Class::ResponsesWaiting => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 8,
+                _ => memory_bytes.max(MIN_MEMORY_PER_CORE),
+            };
+            (memory / TOTAL_SHARES * class_shares(class)) as usize
+        });
+        let budget = MemoryBudget::with_limits(limits);
+        budget.join(Allowance::new(memory_bytes.max(MIN_MEMORY_PER_CORE)), 1);
+        budget
+    }
+
+    fn with_limits(limits: [usize; Class::ALL.len()]) -> MemoryBudget {
+        let classes = limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() });
+        MemoryBudget(Rc::new(CoreBudget { classes, allowance: RefCell::new(Allowance::new(0)), cores: Cell::new(1) }))
+    }
+
+    /// Makes this core one of `cores` that share `allowance`. Until then, the core has an allowance of its own.
+    #[inline]
+    pub fn join(&self, allowance: Allowance, cores: usize) {
+        let pinned = Class::ALL.into_iter().filter(|class| class.is_pinned());
+        allowance.resize_pinned(0, pinned.map(|class| self.used(class)).sum());
+        self.0.allowance.replace(allowance);
+        self.0.cores.set(cores);
+    }
+
+    /// Returns the node's allowance for oversized uses of memory.
+    #[inline]
+    pub fn allowance(&self) -> Allowance {
+        self.0.allowance.borrow().clone()
+    }
+
+    /// Returns the size in bytes above which one use of memory is *oversized*, and needs a permit from
+    /// [`MemoryBudget::allowance`]: a 32nd of the core's memory, and at least 2 MiB.
+    #[inline]
+    pub fn oversized_bytes(&self) -> usize {
+        (2 * self.share_bytes()).max(MIN_OVERSIZED_BYTES)
+    }
+
+    /// Returns the size in bytes above which the state of a compressor or decompressor is oversized. It is above the
+    /// window of zstd's default level, and a core has only a few such states.
+    #[inline]
+    pub fn oversized_codec_bytes(&self) -> usize {
+        2 * self.oversized_bytes()
+    }
+
+    /// Returns the bytes that oversized uses and the other classes leave for this core's log tails and pooled buffers,
+    /// or `None` if the node has no oversized use.
+    #[inline]
+    pub fn left_for_caches(&self) -> Option<usize> {
+        let oversized = Some(self.0.allowance.borrow().used()).filter(|used| *used > 0)?;
+        let of_node = (oversized + PROCESS_OVERHEAD_BYTES) / self.0.cores.get();
+        let of_core = self.total() - self.used(Class::TailCache) - self.used(Class::Undrained);
+        Some((self.share_bytes() * TOTAL_SHARES as usize).saturating_sub(of_node + of_core))
+    }
+
+    /// Returns the current limit in bytes for the memory category `class`. The limit can vary, because some categories
+    /// borrow memory from the cache of recent batches.
+    #[inline]
+    pub fn limit(&self, class: Class) -> usize {
+        let own = self.of(class).limit;
+        match class {
+            Class::TailCache => own.saturating_sub(self.lent(None)),
+            _ if class.may_borrow() => own + self.of(Class::TailCache).limit.saturating_sub(self.lent(Some(class))),
+            _ => own,
+        }
+    }
+
+    /// Returns how many bytes the record batch cache has lent from its budget to other memory categories. Loans to the
+    /// category `excluded`, if given, are not counted.
+    fn lent(&self, excluded: Option<Class>) -> usize {
+        let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
+        // Optimizations must not lower the limits of groups, transactions or compaction. They stop borrowing instead.
+        let states = states.filter(|class| !class.is_optional() || excluded.is_none_or(Class::is_optional));
+        let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
+        // Capped at half: with that many connections, most other classes are largely unused.
+        let of_connections = self.used(Class::Connections).min(self.of(Class::TailCache).limit / 2);
+        self.used(Class::Partitions) + of_connections + of_states
+    }
+
+    /// Returns the bytes currently reserved in the memory category `class`.
+    #[inline]
+    pub fn used(&self, class: Class) -> usize {
+        self.of(class).used.get()
+    }
+
+    /// Returns the number of reservations that hold at least one byte in the memory category `class`.
+    #[inline]
+    pub fn holders(&self, class: Class) -> usize {
+        self.of(class).holders.get()
+    }
+
+    /// Returns the bytes that can still be reserved in the memory category `class`.
+    #[inline]
+    pub fn available(&self, class: Class) -> usize {
+        self.limit(class).saturating_sub(self.used(class))
+    }
+
+    /// Returns how many bytes are budgeted for requests, responses and similar uses, but currently unused. The record
+    /// batch cache may borrow some of this idle memory.
+    ///
+    /// The budgets for record batches themselves, whether cached or waiting to be written to a segment, are not
+    /// included.
+    pub fn idle_bytes(&self) -> usize {
+        let is_other = |class: &Class| {
+            !matches!(
+                class,
+                Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections | Class::ResponsesWaiting
+            )
+        };
+        let others = Class::ALL.into_iter().filter(is_other);
+        others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()
+    }
+
+    /// Returns the bytes currently reserved across all memory categories.
+    #[inline]
+    pub fn total(&self) -> usize {
+        Class::ALL.iter().map(|class| self.used(*class)).sum()
+    }
+
+    /// Returns true if any task is waiting to reserve memory in the category `class`.
+    #[inline]
+    pub fn has_waiters(&self, class: Class) -> bool {
+        !self.of(class).queue.is_empty()
+    }
+
+    /// Returns the memory categories that are over their limit, which [`Reservation::force_resize`] can cause.
+    ///
+    /// A category is not reported if its excess is allowed, as it is in these cases:
+    /// - The category has only one reservation, which may then be of any size.
+    /// - The excess comes from the one reservation that is exempt from the limit. That exemption keeps tasks from
+    ///   deadlocking on each other's memory.
+    #[inline]
+    pub fn exceeded(&self) -> Vec<Class> {
+        Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
+    }
+
+    /// Reserves `bytes` in the memory category `class`, or returns `None` if that would require waiting.
+    #[inline]
+    pub fn try_reserve(&self, class: Class, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.empty_reservation(class);
+        reservation.try_grow(bytes).then_some(reservation)
+    }
+
+    /// Reserves `bytes` in the memory category `class`, waiting until they are available.
+    #[cfg(test)]
+    pub(crate) async fn reserve(&self, class: Class, bytes: usize) -> Reservation {
+        let mut reservation = self.empty_reservation(class);
+        reservation.grow(bytes).await;
+        reservation
+    }
+
+    /// Returns a reservation of zero bytes in the memory category `class`, to be grown later.
+    #[inline]
+    pub fn empty_reservation(&self, class: Class) -> Reservation {
+        Reservation { budget: self.clone(), class, bytes: 0, has_overdraft: false }
+    }
+
+    /// Returns a 64th of the core's memory, in bytes.
+    #[inline]
+    pub fn share_bytes(&self) -> usize {
+        self.of(Class::Responses).limit / class_shares(Class::Responses) as usize
+    }
+
+    fn of(&self, class: Class) -> &ClassBudget {
+        &self.0.classes[class.index()]
+    }
+}
+
+impl ClassBudget {
+    fn is_within(&self, limit: usize) -> bool {
+        let overdraft_bytes = self.overdraft_bytes.get();
+        self.used.get() - overdraft_bytes <= limit || self.holders.get() - usize::from(overdraft_bytes > 0) <= 1
+    }
+
+    /// Wakes the tasks that are waiting for memory from this budget and whose requests can now be granted.
+    fn wake_waiters(&self) {
+        if !self.queue.is_empty() {
+            self.queue.wake(Capacity {
+                limit: self.limit,
+                used: self.used.get(),
+                has_single_holder: self.holders.get() <= 1,
+                overdraft_is_free: !self.overdraft_taken.get(),
+            });
+        }
+    }
+}
+
+/// A guard for a task's entry in the queue of tasks waiting for memory. Dropping the guard removes the entry, so the
+/// wait can be cancelled.
+struct WaitGuard<'a> {
+    class_budget: &'a ClassBudget,
+    key: WaiterKey,
+}
+
+impl Drop for WaitGuard<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.class_budget.queue.remove(self.key) {
+            // The memory offered to this waiter may now be available to others.
+            self.class_budget.wake_waiters();
+        }
+    }
+}
+
+/// Bytes reserved from a core's memory budget for one category of use. They are released on drop.
+pub struct Reservation {
+    budget: MemoryBudget,
+    class: Class,
+    bytes: usize,
+    /// True while this reservation holds the *overdraft*: the right to exceed the limit of its memory category. Only
+    /// one reservation can hold it at a time. It lets one task proceed when all would otherwise wait for each other's
+    /// memory.
+    ///
+    /// The right ends when the reservation is dropped, or shrinks enough to bring the category within its limit.
+    has_overdraft: bool,
+}
+
+impl Reservation {
+    /// Returns true if this is the one reservation of its category that may exceed the limit.
+    #[inline]
+    pub fn has_overdraft(&self) -> bool {
+        self.has_overdraft
+    }
+
+    /// Returns the memory category that the reservation is charged to.
+    #[inline]
+    pub fn class(&self) -> Class {
+        self.class
+    }
+
+    /// Returns the number of bytes reserved.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns true if the reservation holds at least one byte in the memory category `class`.
+    #[inline]
+    pub fn holds(&self, class: Class) -> bool {
+        self.class == class && self.bytes > 0
+    }
+
+    /// Tries to add `more` bytes to the reservation without waiting. Succeeds in any of these cases:
+    ///
+    /// - The bytes fit within the limit of its memory category.
+    /// - It is the only reservation in that category.
+    /// - It is the one reservation currently allowed to exceed the limit, to prevent deadlock.
+    ///
+    /// For fairness, a reservation that holds nothing yet cannot grow while others are waiting.
+    #[inline]
+    pub fn try_grow(&mut self, more: usize) -> bool {
+        let overtakes = self.bytes == 0 && more > 0 && self.budget.has_waiters(self.class);
+        !overtakes && self.grow_now(more)
+    }
+
+    fn grow_now(&mut self, more: usize) -> bool {
+        let class_budget = self.budget.of(self.class);
+        let used = class_budget.used.get();
+        let is_sole_holder = used == self.bytes;
+        let has_capacity = used.saturating_add(more) <= self.budget.limit(self.class);
+        let may_grow = has_capacity || is_sole_holder || self.has_overdraft || more == 0;
+        if may_grow {
+            self.resize(self.bytes + more);
+        }
+        may_grow
+    }
+
+    /// Reserves `more` bytes, waiting until they are available.
+    pub async fn grow(&mut self, more: usize) {
+        self.wait(more, false).await;
+    }
+
+    /// Adds `more` bytes to the reservation, exceeding the memory limit if necessary. Only one reservation per memory
+    /// category may exceed it at a time. This call therefore waits until the bytes are available or its turn comes.
+    ///
+    /// With a strict limit, reservations that grow gradually could deadlock, each waiting for the others' memory.
+    pub async fn grow_or_overdraw(&mut self, more: usize) {
+        self.wait(more, true).await;
+    }
+
+    async fn wait(&mut self, more: usize, may_overdraw: bool) {
+        if self.try_grow(more) {
+            return;
+        }
+        let budget = self.budget.clone();
+        let class_budget = budget.of(self.class);
+        let need = MemoryRequest { held: self.bytes, more, may_overdraw };
+        let wait = WaitGuard { class_budget, key: class_budget.queue.push(need) };
+        class_budget.wake_waiters();
+        poll_fn(|cx| {
+            let is_granted = class_budget.queue.is_granted(wait.key);
+            if is_granted && (self.grow_now(more) || may_overdraw && self.take_overdraft(more)) {
+                return Poll::Ready(());
+            }
+            if class_budget.queue.wait(wait.key, cx.waker()) {
+                // Another reservation took the memory first. Later waiters may need less.
+                class_budget.wake_waiters();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn take_overdraft(&mut self, more: usize) -> bool {
+        let overdraft_taken = &self.budget.of(self.class).overdraft_taken;
+        if overdraft_taken.replace(true) {
+            return false;
+        }
+        self.has_overdraft = true;
+        self.resize(self.bytes + more);
+        true
+    }
+
+    /// Shrinks the reservation to `bytes`, releasing the rest.
+    ///
+    /// One reservation at a time can be exempt from its memory category's limit, to prevent deadlock. An exempt
+    /// reservation loses that status if shrinking leaves the category within its limit.
+    ///
+    /// # Panics
+    /// If the reservation holds fewer than `bytes`.
+    #[inline]
+    pub fn shrink_to(&mut self, bytes: usize) {
+        assert!(bytes <= self.bytes, "cannot shrink a reservation of {} bytes to {bytes}", self.bytes);
+        self.resize(bytes);
+        if self.has_overdraft && self.budget.used(self.class) <= self.budget.limit(self.class) {
+            self.release_overdraft();
+        }
+    }
+
+    /// Sets the reservation to `bytes`, even if that exceeds the memory limit. Use this to account for memory that is
+    /// already allocated. The caller must free enough other memory, either beforehand or immediately afterwards.
+    #[inline]
+    pub fn force_resize(&mut self, bytes: usize) {
+        self.resize(bytes);
+    }
+
+    fn release_overdraft(&mut self) {
+        self.has_overdraft = false;
+        let class_budget = self.budget.of(self.class);
+        class_budget.overdraft_bytes.set(0);
+        class_budget.overdraft_taken.set(false);
+        class_budget.wake_waiters();
+    }
+
+    fn resize(&mut self, bytes: usize) {
+        let class_budget = self.budget.of(self.class);
+        let others = class_budget
+            .used
+            .get()
+            .checked_sub(self.bytes)
+            .expect("memory accounting error: a reservation is larger than the total usage of its category");
+        class_budget.used.set(others + bytes);
+        let holders = class_budget.holders.get() + usize::from(bytes > 0);
+        class_budget.holders.set(
+            holders
+                .checked_sub(usize::from(self.bytes > 0))
+                .expect("memory accounting error: the count of non-empty reservations fell below zero"),
+        );
+        if self.has_overdraft {
+            class_budget.overdraft_bytes.set(bytes);
+        }
+        Gauge::ChargedBytes.resize(self.bytes, bytes);
+        if self.class.is_pinned() && bytes != self.bytes {
+            self.budget.0.allowance.borrow().resize_pinned(self.bytes, bytes);
+        }
+        let freed = bytes < self.bytes;
+        self.bytes = bytes;
+        if freed {
+            class_budget.wake_waiters();
+        }
+    }
+}
+
+impl Drop for Reservation {
+    #[inline]
+    fn drop(&mut self) {
+        self.resize(0);
+        if self.has_overdraft {
+            self.release_overdraft();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+    use crate::limits::POOL_SHARE;
+
+    const CLASS: Class = Class::Responses;
+
+    fn budget() -> MemoryBudget {
+        MemoryBudget::with_limits([100; Class::ALL.len()])
+    }
+
+    #[test]
+    fn shares_sum_to_total_and_classes_are_independent() {
+        let of_pool = TOTAL_SHARES / POOL_SHARE;
+        let shares = Class::ALL.into_iter().map(class_shares).sum::<u64>();
+        assert_eq!(shares + of_pool, TOTAL_SHARES);
+        let memory = 3 * MIN_MEMORY_PER_CORE;
+        let budget = MemoryBudget::new(memory);
+        let own = Class::ALL
+            .into_iter()
+            .filter(|class| !matches!(class, Class::Partitions | Class::Connections | Class::ResponsesWaiting));
+        let limits = own.map(|class| budget.of(class).limit as u64).sum::<u64>();
+        assert_eq!(limits + memory / POOL_SHARE, memory);
+        assert!(Class::ALL.iter().enumerate().all(|(index, class)| class.index() == index));
+        let all =
+            budget.try_reserve(Class::Producers, budget.limit(Class::Producers)).expect("there is enough capacity");
+        assert!(budget.try_reserve(Class::Producers, 1).is_none());
+        let other = budget.try_reserve(Class::Groups, 1).expect("another class has capacity");
+        assert_eq!(budget.total(), all.bytes() + other.bytes());
+        assert!(MemoryBudget::new(1).limit(Class::Requests) > 0);
+        assert_eq!(MemoryBudget::new(1).limit(Class::TailCache), 0);
+    }
+
+    #[test]
+    fn full_classes_borrow_from_tail_cache() {
+        let budget = budget();
+        assert_eq!((budget.limit(Class::Groups), budget.limit(Class::TailCache)), (200, 100));
+        let mut groups = budget.try_reserve(Class::Groups, 100).expect("the class's own share is available");
+        assert_eq!((budget.limit(Class::Transactions), budget.limit(Class::TailCache)), (200, 100));
+        assert!(groups.try_grow(70));
+        assert_eq!((budget.limit(Class::Transactions), budget.limit(Class::TailCache)), (130, 30));
+        let ids =
+            budget.try_reserve(Class::Transactions, 130).expect("the rest of the tail cache's share is available");
+        assert_eq!((budget.available(Class::Groups), budget.limit(Class::TailCache)), (0, 0));
+        assert!(budget.exceeded().is_empty());
+        drop((groups, ids));
+        assert_eq!((budget.limit(Class::Groups), budget.limit(Class::TailCache)), (200, 100));
+    }
+
+    #[test]
+    fn spare_memory_shrinks_only_the_tail_cache() {
+        let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+        let limits = || [Class::Groups, Class::TailCache].map(|class| budget.limit(class));
+        let ([groups, cache], spare) = (limits(), SpareMemory::new(&budget, Class::ReadAhead));
+        let _loan = spare.try_borrow(100);
+        assert_eq!(limits(), [groups, cache - 100]);
+        let _all = budget.try_reserve(Class::Groups, groups);
+        assert!(spare.try_borrow(1).is_none());
+    }
+
+    #[test]
+    fn idle_bytes_counts_unused_shares() {
+        let budget = budget();
+        let others = Class::ALL.len() - 5;
+        assert_eq!(budget.idle_bytes(), 100 * others);
+        let _held = budget.try_reserve(Class::Responses, 60).expect("there is enough capacity");
+        let mut more = budget.empty_reservation(Class::Groups);
+        more.force_resize(150);
+        assert_eq!(budget.idle_bytes(), 100 * others - 160);
+        let _of_logs = budget.try_reserve(Class::Undrained, 50).expect("there is enough capacity");
+        assert_eq!(budget.idle_bytes(), 100 * others - 160);
+    }
+
+    #[test]
+    fn reservations_stay_within_limit() {
+        let budget = budget();
+        let first = budget.try_reserve(CLASS, 60).expect("there is enough capacity");
+        assert!(budget.try_reserve(CLASS, 41).is_none());
+        let second = budget.try_reserve(CLASS, 40).expect("there is enough capacity");
+        drop(first);
+        assert!(budget.try_reserve(CLASS, 61).is_none());
+        drop(second);
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn sole_holder_may_exceed_limit() {
+        let budget = budget();
+        let small = budget.try_reserve(CLASS, 1).expect("there is enough capacity");
+        assert!(budget.try_reserve(CLASS, 1000).is_none());
+        drop(small);
+        let mut large = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        assert!(large.try_grow(950));
+        assert!(budget.try_reserve(CLASS, 1).is_none());
+        assert!(budget.exceeded().is_empty());
+        drop(large);
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn overdraft_has_one_holder_at_a_time() {
+        let poll = |future: &mut std::pin::Pin<Box<dyn Future<Output = ()> + '_>>| {
+            futures_lite::future::block_on(futures_lite::future::poll_once(future)).is_some()
+        };
+        let budget = budget();
+        let mut first = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        let mut second = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        futures_lite::future::block_on(first.grow_or_overdraw(30));
+        futures_lite::future::block_on(first.grow_or_overdraw(30));
+        assert!(budget.exceeded().is_empty());
+        let mut wait: std::pin::Pin<Box<dyn Future<Output = ()> + '_>> = Box::pin(second.grow_or_overdraw(70));
+        assert!(!poll(&mut wait), "the first reservation holds the overdraft");
+        drop(first);
+        assert!(poll(&mut wait));
+        drop(wait);
+        assert_eq!((budget.used(CLASS), budget.exceeded()), (120, vec![]));
+        drop(second);
+        assert_eq!(budget.used(CLASS), 0);
+        assert!(budget.try_reserve(CLASS, 60).is_some());
+    }
+
+    #[test]
+    fn forced_resize_is_reported_as_exceeded() {
+        let budget = budget();
+        let (mut first, mut second) = (budget.empty_reservation(CLASS), budget.empty_reservation(CLASS));
+        first.force_resize(70);
+        second.force_resize(70);
+        assert_eq!(budget.exceeded(), [CLASS]);
+        assert_eq!(budget.available(CLASS), 0);
+        first.force_resize(10);
+        assert!(budget.exceeded().is_empty());
+    }
+
+    #[test]
+    fn waiter_is_queued_until_served_or_cancelled() {
+        let budget = budget();
+        let first = budget.try_reserve(CLASS, 100).expect("there is enough capacity");
+        let mut wait = Box::pin(budget.reserve(CLASS, 1));
+        assert!(futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait)).is_none());
+        assert!(budget.has_waiters(CLASS));
+        drop(wait);
+        assert!(!budget.has_waiters(CLASS));
+        let mut wait = Box::pin(budget.reserve(CLASS, 1));
+        assert!(futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait)).is_none());
+        drop(first);
+        let second = futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait));
+        assert_eq!(second.map(|reservation| reservation.bytes()), Some(1));
+        drop(wait);
+        assert!(!budget.has_waiters(CLASS));
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn existing_holders_are_served_before_new_waiters() {
+        let budget = budget();
+        let [mut half, other] =
+            [50, 50].map(|bytes| budget.try_reserve(CLASS, bytes).expect("there is enough capacity"));
+        let woken: [_; 3] = std::array::from_fn(|_| Arc::new(Woken::default()));
+        let (mut first, mut second) = (Box::pin(budget.reserve(CLASS, 30)), Box::pin(budget.reserve(CLASS, 30)));
+        assert!(poll(&mut first, &woken[0]).is_pending() && poll(&mut second, &woken[1]).is_pending());
+        let mut more = Box::pin(half.grow(30));
+        assert!(poll(&mut more, &woken[2]).is_pending());
+        drop(other);
+        assert!(budget.try_reserve(CLASS, 10).is_none(), "a new reservation does not overtake waiters");
+        assert!(poll(&mut second, &woken[1]).is_pending(), "the freed memory goes to a waiter with higher priority");
+        assert!(poll(&mut more, &woken[2]).is_ready());
+        drop(more);
+        assert_eq!((half.bytes(), woken.map(|woken| woken.0.load(Ordering::Relaxed))), (80, [0, 0, 1]));
+        drop(half);
+        assert!(poll(&mut first, &Arc::default()).is_ready() && poll(&mut second, &Arc::default()).is_ready());
+    }
+
+    /// A waker that counts its wakeups.
+    #[derive(Default)]
+    struct Woken(AtomicUsize);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Woken>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn poll<F: Future>(future: &mut Pin<Box<F>>, woken: &Arc<Woken>) -> Poll<F::Output> {
+        future.as_mut().poll(&mut Context::from_waker(&Waker::from(woken.clone())))
+    }
+
+    #[test]
+    fn wakes_only_waiters_that_fit_in_order() {
+        let budget = budget();
+        let mut held: Vec<_> =
+            (0..10).map(|_| budget.try_reserve(CLASS, 10).expect("there is enough capacity")).collect();
+        let woken: Vec<_> = (0..1000).map(|_| Arc::new(Woken::default())).collect();
+        let mut waits: Vec<_> = woken.iter().map(|_| Box::pin(budget.reserve(CLASS, 10))).collect();
+        assert!(waits.iter_mut().zip(&woken).all(|(wait, woken)| poll(wait, woken).is_pending()));
+        let count = || woken.iter().map(|woken| woken.0.swap(0, Ordering::Relaxed)).collect::<Vec<_>>();
+        held.truncate(8);
+        let now = count();
+        assert_eq!((now.iter().sum::<usize>(), &now[..2]), (2, &[1, 1][..]));
+        // A woken waiter is cancelled, so its memory goes to the next waiter.
+        drop(waits.remove(0));
+        assert_eq!(count()[2], 1);
+        let taken = [poll(&mut waits[0], &woken[1]), poll(&mut waits[1], &woken[2])];
+        assert!(taken.iter().all(Poll::is_ready));
+        assert!(poll(&mut waits[2], &woken[3]).is_pending());
+    }
+
+    #[test]
+    fn waiters_stay_asleep_while_overdraft_uses_the_memory() {
+        let budget = budget();
+        let (first, second) =
+            (budget.try_reserve(CLASS, 50).expect("there is enough capacity"), budget.try_reserve(CLASS, 50));
+        let woken: [_; 4] = std::array::from_fn(|_| Arc::new(Woken::default()));
+        let mut reservations: [_; 4] = std::array::from_fn(|_| budget.empty_reservation(CLASS));
+        let [large, small, overdrawing, next] = &mut reservations;
+        let (mut large, mut small) = (Box::pin(large.grow(80)), Box::pin(small.grow(20)));
+        assert!(poll(&mut large, &woken[0]).is_pending() && poll(&mut small, &woken[1]).is_pending());
+        let mut overdrawing = Box::pin(overdrawing.grow_or_overdraw(90));
+        assert!(poll(&mut overdrawing, &woken[2]).is_ready(), "the reservation gets the overdraft");
+        drop(overdrawing);
+        let mut next = Box::pin(next.grow_or_overdraw(90));
+        assert!(poll(&mut next, &woken[3]).is_pending());
+        drop((first, second));
+        let count = || woken.iter().map(|woken| woken.0.swap(0, Ordering::Relaxed)).collect::<Vec<_>>();
+        assert_eq!(count(), [0, 0, 0, 0], "the overdraft holder leaves too little memory for any waiter");
+        drop((large, small, next));
+        assert!(!budget.has_waiters(CLASS));
+    }
+}

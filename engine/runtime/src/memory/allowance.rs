@@ -1,0 +1,693 @@
+//! The node's *allowance*: the memory for uses that are too large for one core's budget.
+//!
+//! A use is *oversized* if it exceeds [`super::MemoryBudget::oversized_bytes`]. Oversized uses of all cores take turns,
+//! in arrival order. They run together while they fit into a quarter of the node's memory, and a larger one runs alone.
+//! The shards shrink their caches by the granted amount before such a use begins; see [`CacheWatch`].
+//!
+//! ```ignore
+//! let allowance = core.memory_budget().allowance();
+//! if bytes > allowance.max_for(&frame) { /* reject: the work can never fit */ }
+//! let _permit = allowance.acquire_for(&frame, bytes).await;
+//! ```
+//!
+//! The working memory of requests does not join that queue; see [`Allowance::acquire_working`]. Such a request may
+//! itself wait for a batch in the queue, and ordinary requests must not wait behind a slow upload.
+//!
+//! These rules prevent deadlock:
+//!
+//! - A task that holds a permit asks for more only with [`Allowance::acquire_for`], and names a buffer to which that
+//!   permit is attached. Such an *extension* overtakes the queue, and never waits for a holder that itself waits.
+//! - A holder waits for a client only for a limited time. It releases its permit if [`Allowance::has_waiters`] stays
+//!   true.
+//! - Every wait of a holder of working memory has a time limit.
+//! - A holder waits for another node only while it sends a batch there. If that node has no memory for the batch, it
+//!   soon closes the connection. Receiving goes before sending, so the released memory serves the opposite direction.
+//! - No claim waits only for *passive* holders, which may therefore wait for anything; see
+//!   [`Allowance::try_acquire_passive`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+
+use crate::costs::Gauge;
+use crate::limits::PROCESS_OVERHEAD_BYTES;
+
+/// Oversized uses run together while they fit into the node's memory divided by this number.
+const CONCURRENT_DIVISOR: usize = 4;
+/// The bytes of long-lived state that [`PROCESS_OVERHEAD_BYTES`] includes.
+const PINNED_IN_OVERHEAD_BYTES: usize = 8 << 20;
+
+/// A handle to a node's allowance. Clones refer to the same allowance, and can be used on any core.
+#[derive(Clone)]
+pub struct Allowance(Arc<Shared>);
+
+struct Shared {
+    node_bytes: usize,
+    /// A copy of [`State::used`], which the data path reads without the lock.
+    used: AtomicUsize,
+    /// The bytes of long-lived state on all cores.
+    pinned: AtomicUsize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    used: usize,
+    /// The last number given to a claim or a cache.
+    last_id: u64,
+    /// The number of grants so far.
+    grants: u64,
+    holders: BTreeMap<u64, Holder>,
+    waiters: BTreeMap<QueuePosition, Waiter>,
+    caches: BTreeMap<u64, Cache>,
+    /// The tasks to wake once the lock is released.
+    woken: Vec<Waker>,
+}
+
+/// The order of waiting claims. Smaller values are served first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    is_ordinary: bool,
+    ticket: Ticket,
+    id: u64,
+}
+
+/// A claim's time of arrival, with which a later claim can take the same place in the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Ordinary,
+    /// More memory for the holder with this id.
+    Extension(u64),
+    /// A batch from a partition's leader.
+    Receive,
+    /// A batch for a follower.
+    Send,
+    /// Memory that was taken without a claim.
+    Forced,
+    Passive,
+    /// The working memory of a request, with the id of the holder of its frame, if there is one.
+    Working(Option<u64>),
+}
+
+struct Waiter {
+    kind: Kind,
+    bytes: usize,
+    waker: Option<Waker>,
+}
+
+struct Holder {
+    bytes: usize,
+    kind: Kind,
+    /// The addresses of the buffer to which the permit is attached; empty if there is none.
+    buffer: Range<usize>,
+    /// The grant that every cache must confirm before the holder may begin; 0 if it need not wait.
+    awaited_grant: u64,
+    waker: Option<Waker>,
+}
+
+impl Holder {
+    /// Returns true if this holder takes no turn in the queue of ordinary claims.
+    fn is_working(&self) -> bool {
+        matches!(self.kind, Kind::Working(_) | Kind::Passive)
+    }
+}
+
+#[derive(Default)]
+struct Cache {
+    confirmed_grant: u64,
+    waker: Option<Waker>,
+}
+
+impl State {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Returns the id and the size of the permit that is attached to the buffer around `data`.
+    fn holder_of(&self, data: &[u8]) -> Option<(u64, usize)> {
+        let address = data.as_ptr().addr();
+        let (id, holder) = self.holders.iter().find(|(_, holder)| holder.buffer.contains(&address))?;
+        Some((*id, holder.bytes))
+    }
+
+    fn hold(&mut self, id: u64, kind: Kind, bytes: usize, waker: Option<Waker>, must_await_caches: bool) {
+        self.used += bytes;
+        self.grants += 1;
+        let awaited_grant = if must_await_caches { self.grants } else { 0 };
+        self.holders.insert(id, Holder { bytes, kind, buffer: 0..0, awaited_grant, waker });
+        self.woken.extend(self.caches.values_mut().filter_map(|cache| cache.waker.take()));
+    }
+
+    fn release(&mut self, id: u64) {
+        self.used -= self.holders.remove(&id).map_or(0, |holder| holder.bytes);
+    }
+
+    fn confirmed_grant(&self) -> u64 {
+        self.caches.values().map(|cache| cache.confirmed_grant).min().unwrap_or(u64::MAX)
+    }
+
+    fn passive_bytes(&self) -> usize {
+        self.holders.values().filter(|it| it.kind == Kind::Passive).map(|it| it.bytes).sum()
+    }
+
+    /// Returns true if every holder waits for an extension, so that none will release memory.
+    fn are_all_holders_waiting(&self) -> bool {
+        let parent = |waiter: &Waiter| match waiter.kind {
+            Kind::Extension(id) => Some(id),
+            Kind::Working(frame) => frame,
+            Kind::Ordinary | Kind::Receive | Kind::Send | Kind::Forced | Kind::Passive => None,
+        };
+        let overtaking = self.waiters.values().take_while(|waiter| waiter.kind != Kind::Ordinary);
+        let parents: BTreeSet<u64> = overtaking.filter_map(parent).collect();
+        self.holders.iter().all(|(id, holder)| holder.kind == Kind::Passive || parents.contains(id))
+    }
+
+    /// Returns the first waiter that can be granted. An ordinary claim overtakes no other ordinary claim, and no claim
+    /// for working memory overtakes another.
+    fn next_to_grant(&self, concurrent_bytes: usize, max_bytes: usize) -> Option<QueuePosition> {
+        if self.waiters.is_empty() {
+            return None;
+        }
+        let is_stuck = self.are_all_holders_waiting();
+        let is_idle = self.holders.values().all(|it| it.kind == Kind::Passive);
+        let is_receiving = self.waiters.values().any(|waiter| waiter.kind == Kind::Receive);
+        let outside_queue: usize = self.holders.values().filter(|it| it.is_working()).map(|it| it.bytes).sum();
+        let working = outside_queue - self.passive_bytes();
+        let is_queue_idle = self.holders.values().all(Holder::is_working);
+        let next_ordinary = self.waiters.values().find(|waiter| waiter.kind == Kind::Ordinary);
+        // Otherwise a stream of requests could keep the largest batches from ever fitting.
+        let kept_free = next_ordinary.filter(|_| is_queue_idle).map_or(0, |waiter| waiter.bytes);
+        let mut is_working_blocked = false;
+        let mut is_queue_blocked = false;
+        for (position, waiter) in &self.waiters {
+            let total = self.used.saturating_add(waiter.bytes);
+            let is_granted = match waiter.kind {
+                Kind::Ordinary => {
+                    let has_turn = !is_queue_blocked && (total - outside_queue <= concurrent_bytes || is_queue_idle);
+                    return (has_turn && (total <= max_bytes || is_idle)).then_some(*position);
+                }
+                Kind::Working(frame) => {
+                    let has_turn = !is_working_blocked && (working + waiter.bytes <= concurrent_bytes || working == 0);
+                    is_working_blocked = true;
+                    // The holders of frames release nothing before they get their working memory.
+                    let ends_wait = frame.is_some() && is_stuck || is_idle && kept_free == 0;
+                    has_turn && total.saturating_add(kept_free) <= max_bytes || ends_wait
+                }
+                Kind::Extension(_) => {
+                    is_queue_blocked = true;
+                    total <= max_bytes || is_stuck
+                }
+                Kind::Receive | Kind::Send => {
+                    is_queue_blocked = true;
+                    (total <= max_bytes || is_idle) && (waiter.kind == Kind::Receive || !is_receiving)
+                }
+                Kind::Forced | Kind::Passive => unreachable!("forced and passive permits have no claim"),
+            };
+            if is_granted {
+                return Some(*position);
+            }
+        }
+        None
+    }
+}
+
+impl Allowance {
+    /// Creates the allowance of a node with `node_bytes` of memory.
+    pub fn new(node_bytes: u64) -> Allowance {
+        let node_bytes = node_bytes as usize;
+        Allowance(Arc::new(Shared {
+            node_bytes,
+            used: AtomicUsize::new(0),
+            pinned: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }))
+    }
+
+    /// Returns the most bytes that one use can have beside the node's long-lived state. Reject work that needs more.
+    #[inline]
+    pub fn max_bytes(&self) -> usize {
+        let node_bytes = self.0.node_bytes;
+        let pinned = self.0.pinned.load(Ordering::Relaxed).saturating_sub(PINNED_IN_OVERHEAD_BYTES);
+        let when_empty = node_bytes.saturating_sub(PROCESS_OVERHEAD_BYTES).max(node_bytes / 8 * 5);
+        when_empty.saturating_sub(pinned).max(node_bytes / CONCURRENT_DIVISOR)
+    }
+
+    /// Records that some long-lived state has changed its size from `old` to `new` bytes.
+    pub(super) fn resize_pinned(&self, old: usize, new: usize) {
+        self.0.pinned.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+    }
+
+    /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any. The
+    /// work must also fit beside the other buffers that were granted together with that one.
+    #[inline]
+    pub fn max_for(&self, data: &[u8]) -> usize {
+        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let held = self.inspect(|state| state.holder_of(data)).map_or(0, |(_, bytes)| bytes.max(concurrent_bytes));
+        self.max_bytes().saturating_sub(held)
+    }
+
+    /// Returns the bytes that are granted now.
+    #[inline]
+    pub fn used(&self) -> usize {
+        self.0.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a claim is waiting for the current holders.
+    #[inline]
+    pub fn has_waiters(&self) -> bool {
+        self.used() > 0 && self.inspect(|state| !state.waiters.is_empty())
+    }
+
+    /// Returns true if `data` lies in a buffer to which a permit is attached.
+    #[inline]
+    pub fn covers(&self, data: &[u8]) -> bool {
+        self.used() > 0 && self.inspect(|state| state.holder_of(data).is_some())
+    }
+
+    /// Joins the queue for `bytes`. The caller must hold no permit. More than [`Allowance::max_bytes`] is granted too,
+    /// and then exceeds the node's memory.
+    #[inline]
+    pub fn acquire(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Ordinary)
+    }
+
+    /// Like [`Allowance::acquire`], for work on `data`. The caller may hold a permit that is attached to `data`.
+    #[inline]
+    pub fn acquire_for(&self, data: &[u8], bytes: usize) -> Claim {
+        self.claim(bytes, None, |state| state.holder_of(data).map_or(Kind::Ordinary, |(id, _)| Kind::Extension(id)))
+    }
+
+    /// Claims `bytes` of working memory for the request in `frame`. Such claims take turns only among themselves, and
+    /// are granted whenever they fit beside the other uses.
+    #[inline]
+    pub fn acquire_working(&self, frame: &[u8], bytes: usize) -> Claim {
+        self.claim(bytes, None, |state| Kind::Working(state.holder_of(frame).map(|(id, _)| id)))
+    }
+
+    /// Like [`Allowance::acquire`], but takes the queue position of an earlier claim that was cancelled.
+    #[inline]
+    pub fn acquire_again(&self, ticket: Option<Ticket>, bytes: usize) -> Claim {
+        self.claim(bytes, ticket, |_| Kind::Ordinary)
+    }
+
+    /// Claims `bytes` ahead of the queue, to receive a batch from a partition's leader. The caller must limit the wait,
+    /// and then close the connection, because the holders on two nodes can wait for each other.
+    #[inline]
+    pub fn acquire_to_receive(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Receive)
+    }
+
+    /// Claims `bytes` ahead of the queue, to send a batch to a follower. Claims to receive a batch go first.
+    #[inline]
+    pub fn acquire_to_send(&self, bytes: usize) -> Claim {
+        self.claim(bytes, None, |_| Kind::Send)
+    }
+
+    /// Takes `bytes` for data whose user may wait for anything, even for another permit. Returns `None` if they do not
+    /// fit now. Such permits share a quarter of the node's memory, and a larger one is the only one.
+    pub fn try_acquire_passive(&self, bytes: usize) -> Option<Permit> {
+        let id = self.update(|state| {
+            let passive = state.passive_bytes();
+            let has_turn = passive == 0 || passive + bytes <= self.0.node_bytes / CONCURRENT_DIVISOR;
+            let fits = state.used + bytes <= self.max_bytes() || state.holders.is_empty();
+            (has_turn && fits).then(|| {
+                let id = state.next_id();
+                state.hold(id, Kind::Passive, bytes, None, false);
+                id
+            })
+        })?;
+        Some(Permit { allowance: self.clone(), id })
+    }
+
+    /// Counts `bytes` without waiting. Use this for memory for which the caller already holds another permit.
+    pub(crate) fn force(&self, bytes: usize) -> Permit {
+        let id = self.update(|state| {
+            let id = state.next_id();
+            state.hold(id, Kind::Forced, bytes, None, false);
+            id
+        });
+        Permit { allowance: self.clone(), id }
+    }
+
+    /// Registers a cache that shrinks when permits are granted.
+    #[inline]
+    pub fn watch(&self) -> CacheWatch {
+        let id = self.update(|state| {
+            let id = state.next_id();
+            state.caches.insert(id, Cache::default());
+            id
+        });
+        CacheWatch { allowance: self.clone(), id }
+    }
+
+    fn claim(&self, bytes: usize, ticket: Option<Ticket>, kind: impl FnOnce(&State) -> Kind) -> Claim {
+        let position = self.update(|state| {
+            let kind = kind(state);
+            let id = state.next_id();
+            let ticket = ticket.unwrap_or(Ticket(id));
+            let position = QueuePosition { is_ordinary: kind == Kind::Ordinary, ticket, id };
+            state.waiters.insert(position, Waiter { kind, bytes, waker: None });
+            position
+        });
+        Claim { allowance: self.clone(), position, is_complete: false }
+    }
+
+    /// Calls `action`, which must change nothing that a waiter depends on.
+    fn inspect<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
+        action(&mut self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Calls `change`, grants the claims that fit afterwards, and wakes the tasks that can proceed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let (result, woken) = self.inspect(|state| {
+            let result = change(state);
+            while let Some(position) = state.next_to_grant(concurrent_bytes, self.max_bytes()) {
+                let waiter = state.waiters.remove(&position).expect("the waiter was just found");
+                state.hold(
+                    position.id,
+                    waiter.kind,
+                    waiter.bytes,
+                    waiter.waker,
+                    state.used + waiter.bytes > concurrent_bytes,
+                );
+            }
+            let confirmed = state.confirmed_grant();
+            let ready = state.holders.values_mut().filter(|holder| holder.awaited_grant <= confirmed);
+            state.woken.extend(ready.filter_map(|holder| holder.waker.take()));
+            Gauge::ChargedBytes.resize(self.0.used.swap(state.used, Ordering::Relaxed), state.used);
+            (result, std::mem::take(&mut state.woken))
+        });
+        woken.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+/// A place in the allowance's queue, and a future that yields the [`Permit`]. Dropping it cancels the claim.
+#[must_use = "a claim holds up later claims until it is awaited or dropped"]
+pub struct Claim {
+    allowance: Allowance,
+    position: QueuePosition,
+    is_complete: bool,
+}
+
+impl Claim {
+    /// Returns the claim's place in the order in which permits are granted.
+    #[inline]
+    pub fn ticket(&self) -> Ticket {
+        self.position.ticket
+    }
+
+    /// Returns true if the claim waits only for the caches to shrink, which takes a limited time.
+    #[inline]
+    pub fn is_granted(&self) -> bool {
+        self.allowance.inspect(|state| state.holders.contains_key(&self.position.id))
+    }
+}
+
+impl Future for Claim {
+    type Output = Permit;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit> {
+        assert!(!self.is_complete, "a claim must not be polled after it has yielded its permit");
+        let position = self.position;
+        let is_ready = self.allowance.inspect(|state| {
+            let confirmed = state.confirmed_grant();
+            let waker = match state.holders.get_mut(&position.id) {
+                Some(holder) if holder.awaited_grant <= confirmed => return true,
+                Some(holder) => &mut holder.waker,
+                None => &mut state.waiters.get_mut(&position).expect("a claim waits until it is granted").waker,
+            };
+            *waker = Some(cx.waker().clone());
+            false
+        });
+        self.is_complete = is_ready;
+        if is_ready {
+            Poll::Ready(Permit { allowance: self.allowance.clone(), id: position.id })
+        } else {
+            Poll::Pending
+        }
+    }
+}
+
+impl Drop for Claim {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.allowance.update(|state| {
+                state.waiters.remove(&self.position);
+                state.release(self.position.id);
+            });
+        }
+    }
+}
+
+/// Bytes of the allowance. They are released on drop, on any core.
+pub struct Permit {
+    allowance: Allowance,
+    id: u64,
+}
+
+/// A buffer that is freed before its permit is released.
+struct CoveredBytes {
+    bytes: Bytes,
+    _permit: Permit,
+}
+
+impl AsRef<[u8]> for CoveredBytes {
+    #[inline]
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Permit {
+    /// Returns `bytes` in a form that holds this permit until its last clone or slice is dropped.
+    #[inline]
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        let start = bytes.as_ptr().addr();
+        self.cover(start..start + bytes.len());
+        Bytes::from_owner(CoveredBytes { bytes, _permit: self })
+    }
+
+    /// Attaches this permit to the buffer at the addresses `buffer`, whose owner must also own the permit.
+    pub(crate) fn cover(&self, buffer: Range<usize>) {
+        self.allowance.inspect(|state| self.holder(state).buffer = buffer);
+    }
+
+    /// Releases all but `bytes`. Does nothing if the permit is smaller.
+    #[inline]
+    pub fn shrink_to(&mut self, bytes: usize) {
+        self.allowance.update(|state| {
+            let holder = self.holder(state);
+            let freed = holder.bytes.saturating_sub(bytes);
+            holder.bytes -= freed;
+            state.used -= freed;
+        });
+    }
+
+    fn holder<'a>(&self, state: &'a mut State) -> &'a mut Holder {
+        state.holders.get_mut(&self.id).expect("a permit is listed until it is dropped")
+    }
+}
+
+impl Drop for Permit {
+    #[inline]
+    fn drop(&mut self) {
+        self.allowance.update(|state| state.release(self.id));
+    }
+}
+
+/// A shard's promise to shrink its caches after each grant. A grant that raises the total above a quarter of the node's
+/// memory takes effect only when every shard has confirmed it.
+pub struct CacheWatch {
+    allowance: Allowance,
+    id: u64,
+}
+
+impl CacheWatch {
+    /// Returns the number of the latest grant.
+    #[inline]
+    pub fn latest_grant(&self) -> u64 {
+        self.allowance.inspect(|state| state.grants)
+    }
+
+    /// Waits for a grant after the one with the number `seen`.
+    pub async fn grant_after(&self, seen: u64) {
+        poll_fn(|cx| {
+            self.allowance.inspect(|state| {
+                if state.grants > seen {
+                    return Poll::Ready(());
+                }
+                self.cache(state).waker = Some(cx.waker().clone());
+                Poll::Pending
+            })
+        })
+        .await;
+    }
+
+    /// Reports that the caches have shrunk for all grants up to the number `grant`.
+    #[inline]
+    pub fn confirm(&self, grant: u64) {
+        self.allowance.update(|state| self.cache(state).confirmed_grant = grant);
+    }
+
+    fn cache<'a>(&self, state: &'a mut State) -> &'a mut Cache {
+        state.caches.get_mut(&self.id).expect("a cache is listed until its watch is dropped")
+    }
+}
+
+impl Drop for CacheWatch {
+    #[inline]
+    fn drop(&mut self) {
+        self.allowance.update(|state| drop(state.caches.remove(&self.id)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
+    use crate::memory::{Class, MemoryBudget};
+
+    const MIB: usize = 1 << 20;
+
+    fn allowance() -> Allowance {
+        Allowance::new(256 << 20)
+    }
+
+    fn poll(claim: &mut Claim) -> Option<Permit> {
+        block_on(poll_once(claim))
+    }
+
+    fn frame(allowance: &Allowance, bytes: usize) -> Bytes {
+        poll(&mut allowance.acquire(bytes)).expect("the frame fits").attach(vec![0; 8].into())
+    }
+
+    #[test]
+    fn claims_are_granted_in_order_and_a_large_one_runs_alone() {
+        let allowance = allowance();
+        let first = [frame(&allowance, 30 * MIB), frame(&allowance, 30 * MIB)];
+        let [mut large, mut small] = [200 * MIB, MIB].map(|bytes| allowance.acquire(bytes));
+        assert!(poll(&mut large).is_none() && poll(&mut small).is_none() && allowance.has_waiters());
+        let slice = first[0].slice(1..2);
+        drop(first);
+        assert!(poll(&mut large).is_none(), "a slice keeps the permit of its buffer");
+        drop(slice);
+        let large = poll(&mut large).expect("no other holder is left");
+        assert!(poll(&mut small).is_none());
+        drop(large);
+        assert!(poll(&mut small).is_some());
+        assert_eq!(allowance.used(), 0);
+    }
+
+    #[test]
+    fn working_memory_neither_waits_for_the_queue_nor_blocks_it() {
+        let allowance = allowance();
+        let upload = frame(&allowance, 90 * MIB);
+        let mut batch = allowance.acquire(100 * MIB);
+        let _working = poll(&mut allowance.acquire_working(&[], 5 * MIB)).expect("it fits beside the upload");
+        drop(upload);
+        assert!(poll(&mut batch).is_some(), "the request may be waiting for this batch");
+    }
+
+    #[test]
+    fn working_memory_gives_way_to_a_batch_that_needs_all_memory() {
+        let allowance = allowance();
+        let first = poll(&mut allowance.acquire_working(&[], 5 * MIB)).expect("the allowance is unused");
+        let mut batch = allowance.acquire(allowance.max_bytes());
+        let mut second = allowance.acquire_working(&[], 5 * MIB);
+        assert!(poll(&mut batch).is_none() && poll(&mut second).is_none());
+        drop(first);
+        let batch = poll(&mut batch).expect("the batch is next");
+        assert!(poll(&mut second).is_none());
+        drop(batch);
+        assert!(poll(&mut second).is_some());
+    }
+
+    #[test]
+    fn long_lived_state_lowers_the_largest_use() {
+        let budget = MemoryBudget::new(256 << 20);
+        let when_empty = budget.allowance().max_bytes();
+        let groups = budget.try_reserve(Class::Groups, 58 * MIB);
+        let _cache = budget.try_reserve(Class::TailCache, 20 * MIB);
+        assert_eq!(budget.allowance().max_bytes(), when_empty - 50 * MIB);
+        drop(groups);
+        assert_eq!(budget.allowance().max_bytes(), when_empty);
+    }
+
+    #[test]
+    fn extensions_overtake_the_queue_and_do_not_deadlock() {
+        let allowance = allowance();
+        let frames = [frame(&allowance, 30 * MIB), frame(&allowance, 30 * MIB)];
+        let mut later = allowance.acquire(100 * MIB);
+        let mut first = allowance.acquire_for(&frames[0][1..], allowance.max_for(&frames[0]));
+        let mut second = allowance.acquire_for(&frames[1], allowance.max_for(&frames[1]));
+        let first = poll(&mut first).expect("the extension fits beside both frames");
+        assert!(poll(&mut second).is_none() && allowance.used() <= allowance.max_bytes());
+        drop(first);
+        let [finished, _waiting] = frames;
+        drop(finished);
+        assert!(poll(&mut second).is_some() && poll(&mut later).is_none());
+    }
+
+    #[test]
+    fn a_repeated_claim_keeps_its_place_and_replication_overtakes() {
+        let allowance = allowance();
+        let held = frame(&allowance, 100 * MIB);
+        let ticket = allowance.acquire(100 * MIB).ticket();
+        let mut later = allowance.acquire(100 * MIB);
+        let mut again = allowance.acquire_again(Some(ticket), 100 * MIB);
+        assert!(poll(&mut allowance.acquire_to_receive(100 * MIB)).is_some());
+        assert!(poll(&mut allowance.acquire_to_send(100 * MIB)).is_some());
+        assert!(poll(&mut allowance.acquire_to_receive(200 * MIB)).is_none());
+        drop(held);
+        assert!(poll(&mut later).is_none() && poll(&mut again).is_some());
+    }
+
+    #[test]
+    fn receiving_a_batch_goes_before_sending_one() {
+        let allowance = allowance();
+        let sent = frame(&allowance, 100 * MIB);
+        let mut receive = allowance.acquire_to_receive(200 * MIB);
+        let mut send = allowance.acquire_to_send(100 * MIB);
+        assert!(poll(&mut receive).is_none() && poll(&mut send).is_none());
+        drop(sent);
+        drop(poll(&mut receive).expect("nothing else is held"));
+        assert!(poll(&mut send).is_some());
+    }
+
+    #[test]
+    fn passive_permits_are_limited_and_block_no_claim() {
+        let allowance = allowance();
+        let _held = allowance.try_acquire_passive(40 * MIB).expect("the allowance is unused");
+        assert!(allowance.try_acquire_passive(40 * MIB).is_none());
+        let batch = frame(&allowance, allowance.max_bytes());
+        assert!(allowance.try_acquire_passive(MIB).is_none());
+        drop(batch);
+        assert!(allowance.try_acquire_passive(MIB).is_some());
+    }
+
+    #[test]
+    fn a_large_grant_waits_for_every_cache() {
+        let allowance = allowance();
+        let [confirming, stopping] = [allowance.watch(), allowance.watch()];
+        assert!(poll(&mut allowance.acquire(MIB)).is_some());
+        let mut large = allowance.acquire(100 * MIB);
+        confirming.confirm(confirming.latest_grant());
+        assert!(large.is_granted() && poll(&mut large).is_none());
+        drop(stopping);
+        assert!(poll(&mut large).is_some());
+    }
+}

@@ -1,4 +1,0 @@
-//! The partition leader's side of share groups (KIP-932): in-flight record state and share sessions.
-
-pub(crate) mod partition;
-pub mod session;

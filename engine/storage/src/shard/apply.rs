@@ -1,0 +1,287 @@
+//! Applies metadata images to a shard: creates, reconfigures and removes partitions to match each image.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::Shard;
+use super::message::{self, Reply};
+use super::partition::Partition;
+use super::reply::ReplyTo;
+use super::storage::data_dirs::DirAssignment;
+use super::tiering::remote_range;
+use crate::io::local::Notify;
+use crate::io::{Class, YieldBudget};
+use crate::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
+use crate::log::partition::SharedLog;
+use crate::log::partition::directory::fallback_name;
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::log::{Log, PartitionId};
+use crate::metadata::configs::effective::TopicConfigResolver;
+use crate::metadata::configs::topic_configs::TopicConfig;
+use crate::metadata::image::Topic;
+use crate::metadata::partitions::NO_EPOCH;
+use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
+use crate::protocol::{ErrorCode, Uuid};
+
+/// FIFO queue of metadata images waiting to be applied.
+#[derive(Default)]
+pub(super) struct ApplyQueue {
+    pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
+    pub(super) notify: Notify,
+    /// True while a metadata image is being applied. During that time some partitions already reflect the new image,
+    /// while the shard still exposes the previous one.
+    is_busy: Cell<bool>,
+}
+
+impl ApplyQueue {
+    /// Waits until the shard is not in the middle of applying a cluster metadata update. All its partitions then match
+    /// its current metadata.
+    pub(super) async fn idle(&self) {
+        self.notify.wait_until(|| (!self.is_busy.get()).then_some(())).await;
+    }
+}
+
+/// Returns true if a single node may lead `log`. A suspended log accepts no records, and its files may yet be restored.
+fn may_lead_alone(log: &Log) -> bool {
+    log.is_suspended() || log.tiers().remote_conflict(NO_EPOCH).is_none()
+}
+
+impl Shard {
+    /// Task that applies queued metadata images in order. Never returns.
+    pub(super) async fn apply_images(self: &Rc<Shard>) {
+        loop {
+            let ((image, delta), reply) =
+                self.apply_queue.notify.wait_until(|| self.apply_queue.images.borrow_mut().pop_front()).await;
+            assert!(!self.apply_queue.is_busy.get(), "metadata images must be applied one at a time");
+            self.apply_queue.is_busy.set(true);
+            match self.apply(&image, &delta).await {
+                Ok(()) => {
+                    self.update_partition_memory(&image);
+                    self.coordinators.open_coordinators(&image, &delta);
+                }
+                Err(error) => self.context.failure.set(format!("disk error while applying a topic change: {error}")),
+            }
+            // Another task may have created a replication link from the previous image in the meantime.
+            if self.cluster.is_some() && delta.has_brokers {
+                self.retarget_links(&image);
+            }
+            *self.context.image.borrow_mut() = image;
+            self.apply_queue.is_busy.set(false);
+            self.apply_queue.notify.notify();
+            self.remote.applied.notify();
+            reply.send(Reply::Apply);
+        }
+    }
+
+    /// Updates the shard's partitions to match `image`. Deleted topics are removed first because their names may be
+    /// reused. Anything not listed in `delta` is assumed unchanged.
+    async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
+        let removed: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
+        if !removed.is_empty() {
+            self.remove_topics(&removed).await?;
+        }
+        self.removal.wait_for_free_names(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
+        // A replica must know the remote tier before it leads.
+        let pointers = delta.pointers.iter().map(|&(topic_id, partition)| PartitionId { topic_id, partition });
+        YieldBudget::new(&self.context.io).map(pointers.clone(), |id| self.apply_pointer(image, id)).await;
+        let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
+        let before = self.context.image();
+        // In single-node mode, broker registration does not affect partition roles.
+        let affects_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
+        if affects_all_roles {
+            self.retarget_links(image);
+        }
+        match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.context.settings)) {
+            true => self.apply_topics(image, image.topics.values(), &configs).await,
+            false => {
+                self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
+            }
+        }
+        if affects_all_roles || self.cluster.is_some() && image.inherits_other_min_isr_than(&before) {
+            self.update_all_roles(image).await;
+        }
+        let evict = |id| {
+            self.check_single_node_tier(image, id);
+            let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+            log.into_iter().for_each(|log| self.housekeeper.apply_retention(&log, None));
+        };
+        YieldBudget::new(&self.context.io).map(pointers, evict).await;
+        Ok(())
+    }
+
+    fn apply_pointer(&self, image: &MetadataImage, id: PartitionId) {
+        if let Some(partition) = self.context.partitions.borrow().get(&id) {
+            partition.log.borrow_mut().set_remote(remote_range(image, id));
+        }
+    }
+
+    /// Gives the recovered logs their remote tiers. A single node leads only those that continue theirs.
+    pub(super) fn init_remote_tiers(self: &Rc<Shard>) {
+        let image = self.context.image();
+        for &(topic_id, partition) in image.remote.pointers.keys() {
+            let id = PartitionId { topic_id, partition };
+            self.apply_pointer(&image, id);
+            self.check_single_node_tier(&image, id);
+        }
+    }
+
+    /// Makes a single node lead a partition whose pointer has changed only once its log continues the remote tier.
+    fn check_single_node_tier(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
+        let mut partitions = self.context.partitions.borrow_mut();
+        let is_leader = |it: &&mut Partition| self.cluster.is_none() && it.epoch_if_leader().is_some();
+        let Some((partition, topic)) = partitions.get_mut(&id).filter(is_leader).zip(image.topics.get(&id.topic_id))
+        else {
+            return;
+        };
+        if may_lead_alone(&partition.log.borrow()) {
+            self.lead_if_single_node(partition, topic, id);
+        } else {
+            partition.resign();
+            self.context.io.spawn(Class::Background, self.clone().resume_single_node(id, partition.log.clone()));
+        }
+    }
+
+    async fn apply_topics(
+        self: &Rc<Shard>,
+        image: &MetadataImage,
+        topics: impl Iterator<Item = &Arc<Topic>>,
+        configs: &TopicConfigResolver<'_>,
+    ) {
+        let yield_budget = YieldBudget::new(&self.context.io);
+        for topic in topics {
+            let config = configs.resolve(&topic.configs);
+            for partition in 0..topic.partitions.len() as i32 {
+                yield_budget.spend(1).await;
+                let id = PartitionId { topic_id: topic.id, partition };
+                if message::owner(id, self.context.shards) == self.context.number {
+                    self.apply_partition(topic, &config, id);
+                    self.apply_pointer(image, id);
+                    self.update_role(image, id);
+                }
+            }
+        }
+    }
+
+    /// Reserves a fixed amount of this shard's memory budget for each partition that it now has, and its part of the
+    /// memory of the settings, the topic names and the Raft log. The budget's limit is not checked here, because the
+    /// controller has already limited them.
+    pub fn update_partition_memory(&self, image: &MetadataImage) {
+        let partition_bytes = self.context.partitions.borrow().len() * PARTITION_BYTES;
+        let image_bytes = image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES;
+        // The Raft log stays in memory until it has grown to twice the size of a snapshot.
+        let snapshot_bytes = image.setting_bytes + image.name_bytes + image.partition_count * PARTITION_RECORD_BYTES;
+        let raft_bytes = if self.context.is_clustered { 2 * snapshot_bytes } else { 0 };
+        let metadata_bytes = (image_bytes + raft_bytes) / self.context.shards;
+        self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes);
+    }
+
+    fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
+        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id) {
+            partition.apply(config);
+            return self.lead_if_single_node(partition, topic, id);
+        }
+        if !self.hosts(topic, id) {
+            return;
+        }
+        let (assignment, dir) = self.locate_partition(topic, id);
+        let mut log = Log::restore(LogCheckpoint::new(id), &topic.name, dir, Default::default());
+        log.set_owner_epoch(1);
+        self.add_partition(topic, config, log, assignment);
+    }
+
+    pub(super) fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
+        if self.cluster.is_none() && may_lead_alone(&partition.log.borrow()) {
+            partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
+            self.sampler.request(partition);
+        }
+    }
+
+    /// Returns the data directory and the path for a partition's log.
+    ///
+    /// A partition that was found on disk at startup stays where it is. Any other gets `<topic>-<partition>` in the
+    /// least loaded data directory. That name can still change if it turns out to be taken.
+    pub fn locate_partition(&self, topic: &Topic, id: PartitionId) -> (DirAssignment, PathBuf) {
+        let found = self.found_dirs.borrow_mut().remove(&id);
+        let assignment = found
+            .map_or_else(|| self.store.data_dirs.least_loaded(), |found| self.store.data_dirs.assign(found.data_dir));
+        let name = match found.is_some_and(|found| found.has_alternate_name) {
+            true => fallback_name(id),
+            false => format!("{}-{}", topic.name, id.partition),
+        };
+        let dir = assignment.path().join(name);
+        (assignment, dir)
+    }
+
+    /// Registers a partition with the given recovered or newly created log.
+    pub fn add_partition(&self, topic: &Topic, config: &TopicConfig, mut log: Log, assignment: DirAssignment) {
+        let id = log.id;
+        log.count_undrained_in(self.store.tails.undrained_total());
+        log.producers().count_in(&self.store.producers);
+        log.count_append_times_in(self.store.lag_memory.empty_loan());
+        let mut partition = Partition::new(log, assignment, topic, config);
+        self.lead_if_single_node(&mut partition, topic, id);
+        self.store.dirty_logs.add(&partition.log);
+        self.context.partitions.borrow_mut().insert(id, partition);
+    }
+
+    /// Creates this shard's partitions that exist in the metadata `image` but were not found by startup recovery.
+    ///
+    /// `has_lost` tells whether a partition may have lost records. Such a partition rejects produce requests until an
+    /// operator accepts the loss.
+    pub fn create_missing_partitions(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
+        let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
+        for topic in image.topics.values() {
+            let config = configs.resolve(&topic.configs);
+            for partition in 0..topic.partitions.len() as i32 {
+                let id = PartitionId { topic_id: topic.id, partition };
+                let is_known = self.context.partitions.borrow().contains_key(&id);
+                if is_known || !self.hosts(topic, id) {
+                    continue;
+                }
+                self.apply_partition(topic, &config, id);
+                if has_lost(id) {
+                    tracing::error!(
+                        partition = %self.context.partition_name(id),
+                        "this partition may have lost records; produce requests are rejected until an operator \
+                         accepts the loss by starting the broker once with --accept-loss. First see \
+                         server/docs/recovery.md for ways to restore the records"
+                    );
+                    self.adopter.with_log(id, Log::suspend);
+                }
+            }
+        }
+    }
+
+    /// Removes this shard's partitions of the given topics.
+    ///
+    /// In a cluster, their directories may still exist when this returns. Call
+    /// [`super::storage::removal::Removal::wait_for_free_names`] before reusing the directory names for a new topic. On
+    /// a single-node broker, the names are free on return.
+    async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
+        let partitions_of = |topic_id: &Uuid| self.context.partitions.borrow().ids_of_topic(*topic_id);
+        let removed: Vec<PartitionId> = topics.iter().flat_map(partitions_of).collect();
+        let logs: Vec<(PartitionId, SharedLog)> =
+            removed.into_iter().filter_map(|id| self.detach_partition(id)).collect();
+        self.store.log_start_advanced.notify();
+        let max_wait = self.cluster.as_ref().map(|cluster| cluster.timeouts.retry);
+        self.removal.remove_logs(topics, logs, max_wait).await
+    }
+
+    /// Removes a partition from the shard, fails its waiting requests and returns its log.
+    fn detach_partition(&self, id: PartitionId) -> Option<(PartitionId, SharedLog)> {
+        let mut partition = self.context.partitions.borrow_mut().remove(&id)?;
+        partition.close(ErrorCode::UnknownTopicOrPartition);
+        self.stats.count_removed(id);
+        self.sampler.on_removed(id, &mut partition);
+        self.coordinators.close(id);
+        self.shares.close(id);
+        let log = partition.log.clone();
+        log.borrow_mut().mark_deleted();
+        self.store.dirty_logs.update_size(&mut log.borrow_mut());
+        Some((id, log))
+    }
+}

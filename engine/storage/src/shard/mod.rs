@@ -1,0 +1,726 @@
+//! A shard: the partitions owned by one core, and the tasks that serve them.
+//!
+//! Produced batches enter through `Shard::enqueue`, and all other requests through `Shard::handle`. Each partition sees
+//! a connection's batches in the order they were sent. A batch that waits for stable storage does not block later ones.
+//! `crate::node` connects the shards of a broker.
+//!
+//! `Shard` itself runs the produce path and replication. The other work belongs to the services in `storage`,
+//! `maintenance`, `fetch`, `coordinator` and `share_partitions`, whose common state is in `context`.
+
+mod apply;
+mod clock;
+mod context;
+mod coordinator;
+mod corruption_log;
+pub mod exchange;
+mod fetch;
+mod lag;
+mod maintenance;
+pub mod message;
+pub mod node_events;
+pub(crate) mod partition;
+mod partition_map;
+mod produce;
+pub(crate) mod purgatory;
+pub mod rate_limits;
+mod reclaim;
+pub mod replicas;
+pub mod reply;
+mod role;
+mod sample;
+pub mod sampling;
+mod share_partitions;
+mod stats;
+pub mod storage;
+pub mod tiering;
+mod upcalls;
+mod waiters;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use crate::fetching::FetchSessions;
+use crate::io::local::{self, Notify};
+use crate::io::store::ObjectStore;
+use crate::io::{Class, Io, YieldBudget};
+use crate::limits::{FETCH_SESSION_EVICTION, MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
+use crate::log::PartitionId;
+use crate::log::journal::reserve::StartupReserve;
+use crate::log::journal::{DiskFailure, Journal};
+use crate::log::recovery::checkpoint::Checkpoint;
+use crate::log::segment::trash::Trash;
+use crate::memory::{Class as Memory, MemoryBudget, Reservation};
+use crate::metadata::image::LocalImage;
+use crate::metadata::{MetadataDelta, MetadataImage, Settings};
+use apply::ApplyQueue;
+use clock::SteadyClock;
+use context::ShardContext;
+use coordinator::Coordinators;
+use coordinator::markers::MarkerSender;
+use exchange::Exchange;
+use fetch::Fetcher;
+use lag::LagReader;
+use maintenance::compaction::Compactor;
+use maintenance::delete_records::RecordDeleter;
+use maintenance::log_dir_moves::Moves;
+use maintenance::retention::RetentionEnforcer;
+use maintenance::scrub::Scrubber;
+use maintenance::truncation::Truncator;
+use message::{Reply, Request, owner};
+use node_events::{NodeEvents, NodeWarning};
+use produce::backpressure::Backpressure;
+use produce::queue::{ProduceQueue, SlowPath};
+use produce::timeouts::CommitTimeouts;
+use purgatory::{PendingAwait, Purgatory};
+use rate_limits::NodeRateLimiters;
+use reclaim::SpaceReclaimer;
+use replicas::Cluster;
+use replicas::repairs::Repairs;
+use reply::ReplyTo;
+use sampling::PartitionSampler;
+use share_partitions::Shares;
+use stats::ProduceStats;
+use storage::adopt::Adopter;
+use storage::data_dirs::{DataDirs, FoundDir};
+use storage::disk_errors::DiskHealth;
+use storage::disk_quota::DiskQuota;
+use storage::housekeeping::Housekeeper;
+use storage::journal_bypass::{BypassPolicy, JournalBypass};
+use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
+use storage::removal::Removal;
+use storage::{JournalDisk, LogStore};
+use tiering::RemoteTier;
+use tiering::uploads::Uploader;
+use upcalls::Upcall;
+
+/// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
+/// requests and replication.
+///
+/// Other work, such as retention, is done by components called services. Add a new feature as a new service. Each owns
+/// its state and receives its dependencies in its constructor, but never the `Shard` itself. `upcalls` lists the few
+/// calls from services back to the shard.
+pub struct Shard {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    published: PublishedImage,
+    /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
+    /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
+    found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
+    /// Replication state. `None` in single-node mode.
+    cluster: Option<Cluster>,
+    /// Requests to other shards.
+    outgoing: OutgoingRequests,
+    backpressure: Backpressure,
+    queue: ProduceQueue,
+    slow_path: SlowPath,
+    exchange: Rc<Exchange>,
+    commit_timeouts: CommitTimeouts,
+    purgatory: Rc<Purgatory>,
+    apply_queue: ApplyQueue,
+    /// Memory reserved for the fixed overhead of each partition.
+    partition_memory: RefCell<Reservation>,
+    /// The fetch sessions that this core's connections have created.
+    pub fetch_sessions: RefCell<FetchSessions>,
+
+    /// Classifies disk errors, and keeps the startup reserve.
+    // Services. Startup recovery calls the ones that are visible outside this module.
+    pub health: Rc<DiskHealth>,
+    journal_bypass: Rc<JournalBypass>,
+    removal: Rc<Removal>,
+    /// Drains logs and writes checkpoints.
+    pub housekeeper: Rc<Housekeeper>,
+    repairs: Rc<Repairs>,
+    /// The state of tiered storage that the shard's services share.
+    pub remote: Rc<RemoteTier>,
+    fetcher: Rc<Fetcher>,
+    /// Measures consumer lag.
+    pub lag: Rc<LagReader>,
+    uploader: Rc<Uploader>,
+    deleter: Rc<RecordDeleter>,
+    /// The coordinators of this shard's internal partitions.
+    pub coordinators: Rc<Coordinators>,
+    marker_sender: Rc<MarkerSender>,
+    shares: Rc<Shares>,
+    disk_quota: Rc<DiskQuota>,
+    reclaimer: Rc<SpaceReclaimer>,
+    /// Copies recovered records into the new journal at startup.
+    pub adopter: Adopter,
+    retention: Rc<RetentionEnforcer>,
+    compactor: Rc<Compactor>,
+    scrubber: Rc<Scrubber>,
+    /// Moves partitions between data directories.
+    pub moves: Rc<Moves>,
+    truncator: Truncator,
+    stats: ProduceStats,
+    /// Reports changed partitions to the metrics.
+    pub sampler: Rc<PartitionSampler>,
+}
+
+/// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
+///
+/// If clients saw a newer version, their requests could reach a shard that does not know a new topic yet. A transaction
+/// could then complete without writing its marker to that topic.
+pub type PublishedImage = Rc<RefCell<LocalImage>>;
+
+/// Requests to other shards that are waiting to be put into the message queue between cores.
+#[derive(Default)]
+pub(crate) struct OutgoingRequests {
+    queue: RefCell<VecDeque<(usize, Request, local::Sender<Reply>)>>,
+    notify: Notify,
+}
+
+/// Parameters and recovered state needed to construct a `Shard`.
+pub struct ShardStart {
+    /// The core's I/O handle.
+    pub io: Io,
+    /// Returns the results of produced batches to their requests.
+    pub exchange: Rc<Exchange>,
+    /// The broker's data directories.
+    pub data_dirs: DataDirs,
+    /// The disk that holds the journal.
+    pub journal_disk: JournalDisk,
+    /// Frees the space of deleted files. Shared by all shards of the node.
+    pub trash: Arc<Trash>,
+    /// The broker's static settings.
+    pub settings: Arc<Settings>,
+    /// The initial metadata image.
+    pub image: Arc<MetadataImage>,
+    /// Replication state. `None` in single-node mode.
+    pub cluster: Option<Cluster>,
+    /// The cluster metadata that is published to clients: the latest version that every shard has applied.
+    pub published: PublishedImage,
+    /// This shard's index and the total number of shards.
+    pub number: (usize, usize),
+    /// The shard's journal, already started.
+    pub journal: Journal,
+    /// A shared flag that is set when a fatal disk error occurs. After that, no more writes are acknowledged and the
+    /// process exits.
+    pub failure: DiskFailure,
+    /// Size in bytes of the largest batch that fits in a normal-sized file of the write-ahead journal. A larger batch
+    /// needs a journal file of its own.
+    pub max_batch_bytes: usize,
+    /// The checkpoint files, which record what the segments hold and where journal replay starts after a crash.
+    pub checkpoint: Checkpoint,
+    /// The memory that this core may use, with a separate limit for each kind of use.
+    pub memory_budget: MemoryBudget,
+    /// When batches bypass the journal and are written directly to their segment.
+    pub journal_bypass: BypassPolicy,
+    /// The number of bytes by which a coordinator's log, such as a `__consumer_offsets` partition, may grow before the
+    /// coordinator writes a new snapshot of its state.
+    pub snapshot_after_bytes: u64,
+    /// Maximum journal bytes that startup recovery may hold in memory.
+    pub max_replay_bytes: u64,
+    /// Limits on how many segment files this core keeps open.
+    pub descriptors: SegmentDescriptors,
+    /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
+    /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
+    pub found_dirs: BTreeMap<PartitionId, FoundDir>,
+    /// Disk space set aside so that the next startup can recover the journal even if the disk is full.
+    pub reserve: StartupReserve,
+    /// Limit on the broker's disk usage, if one is configured.
+    pub max_disk: Option<MaxDisk>,
+    /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
+    /// Used to detect a wrong clock at startup.
+    pub clock_s: u32,
+    /// Shared by all shards of the node.
+    pub node_events: Arc<NodeEvents>,
+    /// Shared by all shards of the node.
+    pub rate_limiters: Arc<NodeRateLimiters>,
+    /// The object store of tiered storage, if one is configured.
+    pub remote_store: Option<Arc<dyn ObjectStore>>,
+}
+
+impl Shard {
+    /// Creates a shard with no partitions. [`Shard::run`] starts its tasks.
+    pub fn new(start: ShardStart) -> Rc<Shard> {
+        Rc::new_cyclic(|shard: &Weak<Shard>| {
+            Shard::assemble(start, Upcall::new(shard.clone() as _), Upcall::new(shard.clone() as _))
+        })
+    }
+
+    /// Builds the shard's components in dependency order. Each can refer only to those built before it, so there is no
+    /// `Rc` cycle.
+    fn assemble(
+        start: ShardStart,
+        router: Upcall<dyn upcalls::RequestRouter>,
+        replicas: Upcall<dyn upcalls::ReplicaEvents>,
+    ) -> Shard {
+        let context = Rc::new(ShardContext {
+            steady_clock: SteadyClock::new(&start.io, start.clock_s),
+            node_events: start.node_events,
+            rate_limiters: start.rate_limiters,
+            io: start.io,
+            settings: start.settings,
+            number: start.number.0,
+            shards: start.number.1,
+            is_clustered: start.cluster.is_some(),
+            image: RefCell::new(start.image),
+            partitions: RefCell::default(),
+            journal: start.journal,
+            max_batch_bytes: start.max_batch_bytes,
+            failure: start.failure,
+            stopping: Cell::new(false),
+            memory_budget: start.memory_budget,
+        });
+        let store =
+            Rc::new(LogStore::new(&context, start.data_dirs, start.journal_disk, start.trash, start.descriptors));
+        let health = Rc::new(DiskHealth::new(&context, &store, start.reserve, start.max_disk));
+        let journal_bypass = Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass));
+        let removal = Rc::new(Removal::new(&context, &store));
+        let housekeeper = Rc::new(Housekeeper::new(
+            &context,
+            &store,
+            &health,
+            &journal_bypass,
+            &removal,
+            start.checkpoint,
+            start.max_replay_bytes,
+        ));
+        let repairs = Rc::new(Repairs::new(&context, &store, &router));
+        let remote = Rc::new(RemoteTier::new(&context, start.remote_store));
+        let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs, &remote));
+        let lag = Rc::new(LagReader::new(&context, &store, &fetcher, &router));
+        let uploader = Rc::new(Uploader::new(&context, &store, &remote, &fetcher, &replicas));
+        let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper, &remote));
+        let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
+        let trimmer = Rc::new(coordinator::trimming::LogTrimmer::new(&context, &deleter, start.max_disk));
+        let reclaimer = Rc::new(SpaceReclaimer::new(&context, &store, &housekeeper, &uploader, &trimmer, &router));
+        let coordinators = Rc::new(Coordinators::new(
+            &context,
+            &health,
+            &housekeeper,
+            &lag,
+            trimmer,
+            &replicas,
+            start.snapshot_after_bytes,
+        ));
+        let marker_sender = Rc::new(MarkerSender::new(&context, &coordinators, &router));
+        let shares = Rc::new(Shares::new(&context, &fetcher, &router));
+        let disk_quota = Rc::new(DiskQuota::new(&context, &store, &health, &housekeeper, max_disk_enforcer, &router));
+        let adopter = Adopter::new(&context, &store);
+        let retention = Rc::new(RetentionEnforcer::new(&context, &housekeeper));
+        let compactor = Rc::new(Compactor::new(&context, &store, &health, &housekeeper));
+        let scrubber = Rc::new(Scrubber::new(&context, &store, &repairs));
+        let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));
+        let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
+        let stats = ProduceStats::new(&context);
+        let sampler = Rc::new(PartitionSampler::new(&context, &store));
+        context.io.stats().dirs.journal.get_or_init(|| store.journal_disk.dir.clone());
+        let slots =
+            context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
+        let slots = (slots as usize).div_ceil(context.shards);
+        let (budget, core_stats) = (context.memory_budget.clone(), context.io.stats().clone());
+        let fetch_sessions = FetchSessions::new(slots, FETCH_SESSION_EVICTION, budget, core_stats);
+        Shard {
+            fetch_sessions: RefCell::new(fetch_sessions),
+            published: start.published,
+            found_dirs: RefCell::new(start.found_dirs),
+            cluster: start.cluster,
+            outgoing: OutgoingRequests::default(),
+            backpressure: Backpressure::default(),
+            queue: ProduceQueue::default(),
+            slow_path: SlowPath::default(),
+            exchange: start.exchange,
+            commit_timeouts: CommitTimeouts::new(&context),
+            purgatory: Rc::default(),
+            apply_queue: ApplyQueue::default(),
+            partition_memory: RefCell::new(context.memory_budget.empty_reservation(Memory::Partitions)),
+            context,
+            store,
+            health,
+            journal_bypass,
+            removal,
+            housekeeper,
+            repairs,
+            remote,
+            fetcher,
+            lag,
+            uploader,
+            deleter,
+            coordinators,
+            marker_sender,
+            shares,
+            disk_quota,
+            reclaimer,
+            adopter,
+            retention,
+            compactor,
+            scrubber,
+            moves,
+            truncator,
+            stats,
+            sampler,
+        }
+    }
+
+    /// Starts the shard's tasks.
+    pub fn run(self: &Rc<Shard>) {
+        let io = &self.context.io;
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.run_produce_queue().await });
+        io.spawn(Class::Foreground, self.clone().run_slow_path());
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.commit_timeouts.run().await });
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.apply_images().await });
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.context.io).await });
+        let shard = self.clone();
+        io.spawn(Class::Background, async move {
+            let needs_checkpoint = || shard.housekeeper.needs_checkpoint_for_memory();
+            let shrink = shard.store.tails.yield_to_allowance(needs_checkpoint, || shard.housekeeper.wake());
+            futures_lite::future::or(shard.housekeeper.run_housekeeping(), shrink).await
+        });
+        io.spawn(Class::Background, self.removal.clone().delete_pending());
+        io.spawn(Class::Background, self.retention.clone().run_retention());
+        io.spawn(Class::Background, self.housekeeper.clone().remove_leftovers());
+        io.spawn(Class::Maintenance, self.compactor.clone().run_cleaner());
+        io.spawn(Class::Maintenance, self.scrubber.clone().run_scrubber());
+        io.spawn(Class::Foreground, self.disk_quota.clone().run_disk_quota());
+        if self.disk_quota.has_limit() {
+            io.spawn(Class::Background, self.reclaimer.clone().run(self.disk_quota.clone()));
+        }
+        io.spawn(Class::Background, self.moves.clone().run_mover());
+        self.init_remote_tiers();
+        if self.remote.client.has_store() {
+            io.spawn(Class::Background, self.uploader.clone().run());
+            if self.context.number == 0 {
+                io.spawn(Class::Maintenance, tiering::purge::run_purges(self.remote.clone()));
+            }
+        }
+        if self.cluster.is_some() {
+            self.init_roles();
+            io.spawn(Class::Replication, self.clone().run_leader_ticks());
+            io.spawn(Class::Replication, self.clone().watch_disks());
+            io.spawn(Class::Replication, self.repairs.clone().run_repairs());
+        }
+        let image = self.context.image();
+        self.coordinators.open_coordinators(&image, &MetadataDelta::default());
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.coordinators.run_coordinators().await });
+        io.spawn(Class::Foreground, self.coordinators.clone().wait_for_coordinator_space());
+        (0..MAX_CONCURRENT_REGEX_LOOKUPS)
+            .for_each(|_| io.spawn(Class::Background, self.coordinators.clone().run_regex_resolver()));
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.marker_sender.send_markers().await });
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.shares.run_share_timers().await });
+    }
+
+    /// Starts the task that handles each commit (completed flush) of the write-ahead journal. The task marks the
+    /// flushed batches as durable in their partitions.
+    pub fn spawn_commit_task(self: &Rc<Shard>) {
+        let shard = self.clone();
+        self.context.io.spawn(Class::Foreground, async move { shard.apply_durable_commit_groups().await });
+    }
+
+    /// Sends `request` to the shard with index `shard`, which may be this one. Returns a receiver for the reply.
+    fn send_request(self: &Rc<Shard>, shard: usize, request: Request) -> local::Receiver<Reply> {
+        let (sender, receiver) = local::oneshot();
+        if shard == self.context.number {
+            self.handle(request, ReplyTo::Local(sender));
+        } else {
+            self.outgoing.queue.borrow_mut().push_back((shard, request, sender));
+            self.outgoing.notify.notify();
+        }
+        receiver
+    }
+
+    /// Waits until this shard has queued a request for another shard, and dequeues it. Returns the destination shard's
+    /// index, the request, and the channel for the reply.
+    pub async fn next_outgoing(&self) -> (usize, Request, local::Sender<Reply>) {
+        self.outgoing.notify.wait_until(|| self.outgoing.queue.borrow_mut().pop_front()).await
+    }
+
+    /// Dispatches a request. Requests may complete in any order.
+    ///
+    /// # Panics
+    /// If the request names a partition of another shard. The caller must route requests to the owning shard.
+    pub fn handle(self: &Rc<Shard>, request: Request, reply: ReplyTo) {
+        assert!(
+            request.all_partitions(|id| owner(id, self.context.shards) == self.context.number),
+            "a request must only name partitions that this shard owns"
+        );
+        let io = &self.context.io;
+        match request {
+            Request::Read(read) => {
+                let shard = self.clone();
+                io.run_or_spawn(async move { reply.send(Reply::Read(shard.fetcher.read(read).await)) });
+            }
+            Request::Await(wait) => {
+                let shard = self.clone();
+                let pending = PendingAwait::new(reply, wait.min_bytes, wait.deadline, &self.purgatory);
+                io.run_or_spawn(async move { shard.fetcher.wait_for_records(wait, &pending).await });
+            }
+            Request::ListOffsets(parts) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(&parts, None).await))
+                });
+            }
+            Request::ListOffsetsWithin(parts, timeout) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(&parts, Some(timeout)).await))
+                });
+            }
+            Request::PrepareReads(positions, deadline) => {
+                let shard = self.clone();
+                let pending = PendingAwait::new(reply, 1, deadline, &self.purgatory);
+                io.run_or_spawn(async move {
+                    let offsets = match positions {
+                        message::ReadPositions::Offsets(offsets) => offsets,
+                        message::ReadPositions::ShareGroup(group, ids) => shard.shares.next_offsets(&group, &ids).await,
+                    };
+                    shard.fetcher.prepare_reads(&offsets, &pending).await
+                });
+            }
+            Request::Lag(offsets) => {
+                let lag = self.lag.clone();
+                io.spawn(Class::Background, async move { reply.send(Reply::Lag(lag.measure(offsets).await)) });
+            }
+            Request::EpochEnd(parts) => {
+                self.respond_per_part(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)
+            }
+            Request::CopyRange(range) => {
+                let shard = self.clone();
+                io.spawn(Class::Replication, async move {
+                    reply.send(Reply::CopyRange(shard.repairs.copy_range(range).await))
+                });
+            }
+            Request::LogState(request) => {
+                let shard = self.clone();
+                io.spawn(
+                    Class::CatchUp,
+                    async move { reply.send(Reply::LogState(shard.fetcher.log_state(request).await)) },
+                );
+            }
+            Request::AcquireFollowerRate(bytes) => {
+                let context = self.context.clone();
+                io.spawn(Class::Replication, async move {
+                    replicas::throttles::acquire_follower_rate(&context, bytes).await;
+                    reply.send(Reply::AcquireFollowerRate)
+                });
+            }
+            Request::AcquireMoveRate(bytes) => {
+                let context = self.context.clone();
+                io.spawn(Class::Replication, async move {
+                    let rate = || replicas::throttles::move_rate(&context);
+                    context.rate_limiters.received_moves.acquire(&context.io, bytes, rate).await;
+                    reply.send(Reply::AcquireFollowerRate)
+                });
+            }
+            Request::VerifyTransactions(parts) => {
+                self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
+            }
+            Request::RecordRejections(parts) => {
+                self.respond_per_part(parts, reply, Shard::record_unverified, Reply::RecordRejections)
+            }
+            Request::WriteMarkers(parts) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });
+            }
+            Request::DescribeProducers(ids) => {
+                self.respond_per_part(ids, reply, Shard::describe_producers, Reply::DescribeProducers)
+            }
+            Request::Coordinate(id, request) => self.coordinators.request(id, request, None, reply),
+            Request::CoordinateInTransaction(id, request, producer, guard) => {
+                self.coordinators.request(id, request, Some((producer, guard)), reply)
+            }
+            Request::DeleteRecords(args) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::DeleteRecords(shard.deleter.delete_records(args).await))
+                });
+            }
+            Request::Truncate(parts) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::Truncate(shard.truncator.truncate(parts).await))
+                });
+            }
+            Request::ShareAcquire(args) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcquire(shard.shares.acquire_shares(args).await))
+                });
+            }
+            Request::ShareAwait(wait) => {
+                let shard = self.clone();
+                let pending = PendingAwait::new(reply, 1, wait.deadline, &self.purgatory);
+                io.spawn(Class::Foreground, async move { shard.shares.wait_for_shares(wait, &pending).await });
+            }
+            Request::ShareAcknowledge(acks) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcknowledge(shard.shares.acknowledge_shares(acks).await))
+                });
+            }
+            Request::ShareRelease(member, connection, targets) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcknowledge(shard.shares.release_shares(&member, connection, targets).await))
+                });
+            }
+            Request::ShareInvalidate(targets) => {
+                self.shares.invalidate_shares(&targets);
+                reply.send(Reply::ShareInvalidate);
+            }
+            Request::RemoteStatus => {
+                let uploader = self.uploader.clone();
+                let failures = io.stats().remote.failures();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::RemoteStatus(uploader.status().await, failures))
+                });
+            }
+            Request::AdoptionEffect(id, next) => {
+                reply.send(Reply::AdoptionEffect(self.remote.adoption_effect(id, &next)))
+            }
+            Request::FetchSession(call) => {
+                let result = self.fetch_sessions.borrow_mut().serve(io.now(), *call);
+                reply.send(Reply::FetchSession(result));
+            }
+            Request::LogSizes => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.moves.log_sizes().await)) });
+            }
+            Request::ReclaimSpace(parts) => {
+                let reclaimer = self.reclaimer.clone();
+                io.spawn(
+                    Class::Background,
+                    async move { reply.send(Reply::ReclaimSpace(reclaimer.serve(parts).await)) },
+                );
+            }
+            Request::MoveLogs(args) => {
+                let shard = self.clone();
+                io.spawn(
+                    Class::Background,
+                    async move { reply.send(Reply::MoveLogs(shard.moves.move_logs(args).await)) },
+                );
+            }
+            Request::Disk(request) => {
+                let shard = self.clone();
+                io.spawn(Class::Background, async move {
+                    reply.send(Reply::Disk(shard.disk_quota.handle_disk_request(request).await))
+                });
+            }
+            Request::Apply(image, delta) => {
+                self.apply_queue.images.borrow_mut().push_back(((image, delta), reply));
+                self.apply_queue.notify.notify();
+            }
+            Request::Publish(image) => {
+                assert!(
+                    image.offset <= self.context.image.borrow().offset,
+                    "a metadata image must be applied before it is published"
+                );
+                *self.published.borrow_mut() = image.into();
+                reply.send(Reply::Publish);
+            }
+            Request::Stop => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    let is_clean = shard.stop().await;
+                    reply.send(Reply::Stop(is_clean));
+                });
+            }
+        }
+    }
+
+    /// Spawns a task that answers a request made of `parts`, one for each partition. The task calls `handle_part` on
+    /// each, yielding periodically, and sends all results in one reply.
+    fn respond_per_part<T: 'static, U: 'static>(
+        self: &Rc<Shard>,
+        parts: Vec<T>,
+        reply: ReplyTo,
+        handle_part: fn(&Shard, &T) -> U,
+        to_reply: fn(Vec<U>) -> Reply,
+    ) {
+        let shard = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            let responses = YieldBudget::new(&shard.context.io).map(&parts, |part| handle_part(&shard, part)).await;
+            reply.send(to_reply(responses));
+        });
+    }
+
+    /// Cancels a fetch's wait for new records. `requester` identifies the waiting request.
+    pub fn cancel(&self, requester: purgatory::RequestKey) {
+        if planted!(WaiterOutlivesFetch) {
+            return;
+        }
+        self.purgatory.cancel(requester);
+    }
+
+    /// Returns the number of fetches and produced batches that are waiting on this shard.
+    pub fn waiting(&self) -> usize {
+        self.purgatory.waiting() + self.commit_timeouts.waiting()
+    }
+
+    /// Shuts the shard down: writes all records to their segments, then a checkpoint that tells the next startup to
+    /// skip journal replay. Returns true if the shutdown was clean.
+    async fn stop(self: &Rc<Shard>) -> bool {
+        self.context.stopping.set(true);
+        self.health.appends_blocked().notify();
+        self.housekeeper.wake();
+        let written = self.store.drained.wait_until(|| self.journal_bypass.is_idle().then_some(()));
+        futures_lite::future::or(written, async { drop(self.context.failure.wait().await) }).await;
+        let is_idle = || !self.housekeeper.is_busy() && !self.moves.is_finishing();
+        self.store.drained.wait_until(|| is_idle().then_some(())).await;
+        self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
+        let result = self.housekeeper.stop_cleanly().await;
+        self.repairs.corruption_log.flush();
+        if let Err(error) = &result
+            && self.context.node_events.claim_warning(NodeWarning::UncleanShutdown, self.context.io.now())
+        {
+            tracing::warn!(
+                "clean shutdown did not complete ({error}); the next startup will replay the journal (write-ahead \
+                 log) to recover the latest records"
+            );
+        }
+        result.is_ok()
+    }
+
+    /// Samples the shard's current state into its gauges.
+    pub fn publish_stats(&self) {
+        let stats = self.context.io.stats();
+        stats.partitions.set(self.context.partitions.borrow().len() as i64);
+        stats.waiting.set(self.waiting() as i64);
+        // These two classes do not reserve from the memory budget: the logs and the tail cache enforce their own
+        // limits.
+        stats.memory[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
+        stats.memory[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
+        if self.context.number == 0 {
+            stats
+                .housekeeping
+                .pending_deletion_bytes
+                .set(self.store.trash.bytes_in(&self.store.data_dirs.numbers()) as i64);
+        }
+        self.coordinators.sample_limits();
+        self.store.producers.sample_limits();
+        self.fetch_sessions.borrow().sample_limits(self.context.io.now());
+        self.shares.sample_limits();
+        stats.journal.files.set(self.context.journal.files_in_use() as i64);
+        stats.is_unready.set(i64::from(
+            !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),
+        ));
+    }
+}
+
+impl upcalls::RequestRouter for Shard {
+    fn route_to_shard(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
+        Shard::send_request(&self, shard, request)
+    }
+
+    fn route_to_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        Shard::send_to_leader(&self, id, request)
+    }
+
+    fn route_to_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        Shard::send_to_broker(&self, broker, id, request)
+    }
+
+    fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
+        Shard::leader_shard(self, image, id)
+    }
+}

@@ -1,0 +1,87 @@
+//! Merges the events that every shard observes, so that the node logs each event once and not once per core.
+//!
+//! Invariant: this state decides only which shard writes a log line. The lock is taken only for such rare events.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::io::Instant;
+
+/// Minimum interval between two log lines for the same [`NodeWarning`].
+const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
+
+/// A problem that usually affects all shards at the same time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum NodeWarning {
+    ResourceExhausted,
+    JournalFileNotCreated,
+    SpaceNotReserved,
+    InodesNotReserved,
+    UncleanShutdown,
+    RemoteStore,
+    RemoteObjectLost,
+    BrokerUnreachable(i32),
+}
+
+/// The result of one scrub pass, of one shard or of the whole node.
+#[derive(Clone, Copy)]
+pub(super) struct ScrubTotals {
+    pub bytes: u64,
+    pub corrupt_ranges: usize,
+    pub took: Duration,
+}
+
+/// The recent events of all shards of a node.
+#[derive(Default)]
+pub struct NodeEvents(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    logged_at: BTreeMap<NodeWarning, Instant>,
+    /// For each data directory, the number of shards whose journal is out of space there. `None` stands for a
+    /// separate journal disk.
+    full_journals: BTreeMap<Option<usize>, usize>,
+    /// The latest pass of each shard that has finished one since the last summary.
+    scrubs: BTreeMap<usize, ScrubTotals>,
+}
+
+impl NodeEvents {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns true if no shard has logged `warning` recently. The caller must then log it.
+    pub(super) fn claim_warning(&self, warning: NodeWarning, now: Instant) -> bool {
+        let logged_at = &mut self.state().logged_at;
+        let is_due = logged_at.get(&warning).is_none_or(|at| now.since(*at) >= REPEAT_INTERVAL);
+        if is_due {
+            logged_at.insert(warning, now);
+        }
+        is_due
+    }
+
+    /// Records that a shard has run out of space in `data_dir`. Returns true for the first such shard.
+    pub(super) fn on_disk_full(&self, data_dir: Option<usize>) -> bool {
+        *self.state().full_journals.entry(data_dir).and_modify(|shards| *shards += 1).or_insert(1) == 1
+    }
+
+    /// Reverses one call of [`NodeEvents::on_disk_full`]. Returns true for the last shard that was out of space.
+    pub(super) fn on_disk_usable(&self, data_dir: Option<usize>) -> bool {
+        *self.state().full_journals.entry(data_dir).and_modify(|shards| *shards -= 1).or_default() == 0
+    }
+
+    /// Records a finished scrub pass of `shard`. Returns the node's totals once all `shards` have finished a pass.
+    pub(super) fn on_scrubbed(&self, shard: usize, shards: usize, pass: ScrubTotals) -> Option<ScrubTotals> {
+        let scrubs = &mut self.state().scrubs;
+        scrubs.insert(shard, pass);
+        if scrubs.len() < shards {
+            return None;
+        }
+        std::mem::take(scrubs).into_values().reduce(|sum, pass| ScrubTotals {
+            bytes: sum.bytes + pass.bytes,
+            corrupt_ranges: sum.corrupt_ranges + pass.corrupt_ranges,
+            took: sum.took.max(pass.took),
+        })
+    }
+}

@@ -1,0 +1,200 @@
+//! The wire format of inter-broker RPC requests and responses.
+//!
+//! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
+//! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
+//! follower's disk space, and measure consumer lag.
+
+use bytes::Bytes;
+
+use crate::coordinator::share_state::{ShareReply, ShareRequest};
+use crate::coordinator::transaction::state::Partitions;
+use crate::coordinator::transaction::{TransactionReply, TransactionRequest};
+use crate::coordinator::{self, Producer};
+use crate::link::field::{fields, variants};
+use crate::log::PartitionId;
+use crate::metadata::MetadataImage;
+use crate::protocol::ErrorCode;
+use crate::shard::message::{
+    LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, ReclaimPart, RepairRange, Reply,
+    Request, SharePartitionIds,
+};
+
+/// The subset of shard requests that can be sent to another broker.
+#[derive(Debug)]
+pub(super) enum RpcRequest {
+    WriteMarkers(Vec<MarkerPart>),
+    AddPartitions {
+        at: PartitionId,
+        transactional_id: String,
+        producer: Producer,
+        partitions: Partitions,
+        bumps_epoch: bool,
+        verify_only: bool,
+    },
+    ShareState(PartitionId, ShareRequest),
+    ShareInvalidate(SharePartitionIds),
+    CopyRange(RepairRange),
+    ReclaimSpace(Vec<ReclaimPart>),
+    LogState(LogStateRequest),
+    ListOffsets(Vec<ListOffset>),
+    AcquireFollowerRate(u64),
+    AcquireMoveRate(u64),
+    Lag(Vec<(PartitionId, LagOrigin)>),
+}
+variants!(RpcRequest {
+    1 => WriteMarkers(parts),
+    2 => AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
+    3 => ShareState(at, request),
+    4 => ShareInvalidate(of),
+    5 => CopyRange(range),
+    6 => LogState(request),
+    7 => ListOffsets(parts),
+    8 => AcquireFollowerRate(bytes),
+    9 => AcquireMoveRate(bytes),
+    10 => Lag(offsets),
+    11 => ReclaimSpace(parts),
+});
+
+/// The response to an `RpcRequest`.
+#[derive(Debug)]
+pub(super) enum RpcResponse {
+    WriteMarkers(Vec<ErrorCode>),
+    Partitions(Vec<(String, i32, ErrorCode)>),
+    ShareState(ShareReply),
+    Rejected(ErrorCode),
+    ShareInvalidate,
+    CopyRange(Vec<Bytes>),
+    ReclaimSpace(Vec<Option<i64>>),
+    LogState(Option<Bytes>),
+    ListOffsets(Vec<ListedOffset>),
+    AcquireFollowerRate,
+    Lag(Vec<Result<PartitionLag, ErrorCode>>),
+}
+variants!(RpcResponse {
+    1 => WriteMarkers(errors),
+    2 => Partitions(results),
+    3 => ShareState(reply),
+    4 => Rejected(error),
+    5 => ShareInvalidate,
+    6 => CopyRange(chunks),
+    7 => LogState(state),
+    8 => ListOffsets(offsets),
+    9 => AcquireFollowerRate,
+    10 => Lag(lags),
+    11 => ReclaimSpace(ends),
+});
+
+impl RpcRequest {
+    /// Converts a shard request to its wire form.
+    ///
+    /// # Panics
+    /// If this kind of request is never sent between brokers.
+    pub(super) fn of(request: Request) -> RpcRequest {
+        match request {
+            Request::WriteMarkers(parts) => RpcRequest::WriteMarkers(parts),
+            Request::Coordinate(
+                at,
+                coordinator::Request::Transaction(TransactionRequest::AddPartitions {
+                    transactional_id,
+                    producer,
+                    partitions,
+                    bumps_epoch,
+                    verify_only,
+                }),
+            ) => RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
+            Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
+            Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
+            Request::LogState(request) => RpcRequest::LogState(request),
+            Request::Lag(offsets) => RpcRequest::Lag(offsets),
+            Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
+            Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
+            Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
+            Request::ReclaimSpace(parts) => RpcRequest::ReclaimSpace(parts),
+            Request::CopyRange(range) => RpcRequest::CopyRange(range),
+            other => unreachable!("request cannot be sent to another broker: {other:?}"),
+        }
+    }
+
+    /// Converts a request received from another broker into a shard request.
+    ///
+    /// Returns `None` if the request adds a partition to a transaction and this broker's metadata `image` does not have
+    /// that partition yet. The transaction coordinator would mistake the partition for a deleted one, and write no
+    /// commit or abort marker to it.
+    pub(super) fn into_request(self, image: &MetadataImage) -> Option<Request> {
+        Some(match self {
+            RpcRequest::WriteMarkers(parts) => Request::WriteMarkers(parts),
+            RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only } => {
+                for (name, indexes) in &partitions {
+                    image.partition(image.topic(name)?.id, indexes.last().copied().unwrap_or(0))?;
+                }
+                let request = TransactionRequest::AddPartitions {
+                    transactional_id,
+                    producer,
+                    partitions,
+                    bumps_epoch,
+                    verify_only,
+                };
+                Request::Coordinate(at, coordinator::Request::Transaction(request))
+            }
+            RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
+            RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
+            RpcRequest::LogState(request) => Request::LogState(request),
+            RpcRequest::Lag(offsets) => Request::Lag(offsets),
+            RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
+            RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
+            RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
+            RpcRequest::ReclaimSpace(parts) => Request::ReclaimSpace(parts),
+            RpcRequest::CopyRange(range) => Request::CopyRange(range),
+        })
+    }
+}
+
+impl RpcResponse {
+    pub(super) fn of(reply: Reply) -> RpcResponse {
+        match reply {
+            Reply::WriteMarkers(errors) => RpcResponse::WriteMarkers(errors),
+            Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results))) => {
+                RpcResponse::Partitions(results)
+            }
+            Reply::Coordinate(coordinator::Reply::Share(reply)) => RpcResponse::ShareState(reply),
+            Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
+            Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
+            Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
+            Reply::LogState(state) => RpcResponse::LogState(state),
+            Reply::Lag(lags) => RpcResponse::Lag(lags),
+            Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
+            Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
+            Reply::ReclaimSpace(ends) => RpcResponse::ReclaimSpace(ends),
+            Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
+            other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
+        }
+    }
+
+    pub(super) fn into_reply(self) -> Reply {
+        match self {
+            RpcResponse::WriteMarkers(errors) => Reply::WriteMarkers(errors),
+            RpcResponse::Partitions(results) => {
+                Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results)))
+            }
+            RpcResponse::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
+            RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
+            RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
+            RpcResponse::LogState(state) => Reply::LogState(state),
+            RpcResponse::Lag(lags) => Reply::Lag(lags),
+            RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
+            RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
+            RpcResponse::ReclaimSpace(ends) => Reply::ReclaimSpace(ends),
+            RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
+        }
+    }
+}
+
+fields!(LogStateRequest { id, leader_epoch, offset });
+fields!(ListOffset { id, current_leader_epoch, timestamp, read_committed, allow_follower });
+fields!(ListedOffset { error, timestamp, offset, leader_epoch });
+variants!(LagOrigin { 1 => Offset(offset), 2 => Age(age_ms) });
+fields!(PartitionLag { offset, start, stable_end, end, age_ms, is_estimate, retention_ratio });
+fields!(MarkerPart { id, marker, bumped });
+fields!(ReclaimPart { id, end, log_end });
+fields!(RepairRange { id, base_offset, end_offset, bytes });
+fields!(SharePartitionIds { group, ids });

@@ -1,0 +1,88 @@
+//! The background services that manage the storage and memory of one CPU core's logs.
+//!
+//! - `housekeeping` writes records to their segment files after they have been stored in the journal (write-ahead
+//!   log). It also writes checkpoints.
+//! - `disk_errors` decides how to react to an I/O error, and [`hung_disks`] detects a disk that does not respond.
+//! - `disk_quota`, [`max_disk`] and `file_scan` limit the disk space that producers may fill.
+
+pub(super) mod adopt;
+pub mod data_dirs;
+pub(super) mod dirty_logs;
+pub(super) mod disk_errors;
+pub(super) mod disk_quota;
+mod file_scan;
+pub(crate) mod housekeeping;
+pub mod hung_disks;
+pub mod journal_bypass;
+pub mod max_disk;
+pub mod removal;
+pub(super) mod tails;
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::context::ShardContext;
+use crate::io::local::Notify;
+use crate::limits::SegmentDescriptors;
+use crate::log::partition::open_files::OpenFileSlots;
+use crate::log::partition::reader::OpenSegments;
+use crate::log::producers::cache::ProducerMemory;
+use crate::log::segment::trash::Trash;
+use crate::memory::{Class as Memory, SpareMemory};
+use data_dirs::DataDirs;
+use dirty_logs::DirtyLogs;
+use tails::Tails;
+
+/// The disk that holds a shard's journal.
+pub struct JournalDisk {
+    /// The data directory or the separate journal directory that contains the journal.
+    pub dir: PathBuf,
+    /// Index of the data directory that shares its free space with the journal, if there is one.
+    pub data_dir: Option<usize>,
+}
+
+/// The directories, open files and caches that the logs of one shard share.
+pub(crate) struct LogStore {
+    pub(super) data_dirs: DataDirs,
+    pub(super) journal_disk: JournalDisk,
+    pub(super) trash: Arc<Trash>,
+    pub(super) open_segments: OpenSegments,
+    pub(super) open_files: OpenFileSlots,
+    pub(super) descriptors: SegmentDescriptors,
+    pub(super) tails: Tails,
+    pub(super) producers: ProducerMemory,
+    pub(super) lag_memory: SpareMemory,
+    pub(super) dirty_logs: DirtyLogs,
+    /// Notified when a log start offset advances or a log is removed.
+    pub(super) log_start_advanced: Notify,
+    /// Wakes waiting tasks after records have been drained. Draining writes records that were stored only in the
+    /// journal (write-ahead log) to their segment files.
+    pub(super) drained: Notify,
+}
+
+impl LogStore {
+    pub(super) fn new(
+        context: &Rc<ShardContext>,
+        data_dirs: DataDirs,
+        journal_disk: JournalDisk,
+        trash: Arc<Trash>,
+        descriptors: SegmentDescriptors,
+    ) -> LogStore {
+        let drained = Notify::default();
+        LogStore {
+            data_dirs,
+            journal_disk,
+            trash,
+            open_segments: OpenSegments::new(&descriptors, &context.memory_budget),
+            open_files: OpenFileSlots::new(descriptors.active, &context.memory_budget, drained.clone()),
+            descriptors,
+            tails: Tails::new(context),
+            producers: ProducerMemory::new(context.io.clone(), &context.memory_budget),
+            lag_memory: SpareMemory::new(&context.memory_budget, Memory::Lag),
+            dirty_logs: DirtyLogs::default(),
+            log_start_advanced: Notify::default(),
+            drained,
+        }
+    }
+}

@@ -1,0 +1,524 @@
+//! The structure rules: layers, import cycles, sizes, and where sockets and threads may be created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use crate::root;
+
+/// The source folders of the engine's crates. Each crate names the modules of the crates below it as `crate::module`.
+const ENGINE_SOURCES: [&str; 6] = [
+    "engine/runtime/src",
+    "engine/metadata/src",
+    "engine/coordinator/src",
+    "engine/control/src",
+    STORAGE,
+    "engine/src",
+];
+const STORAGE: &str = "engine/storage/src";
+
+/// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
+const LAYERS: &[&[&str]] = &[
+    &["costs", "record", "protocol", "limits", "planted", "golden", "version"],
+    &["memory"],
+    &["stats"],
+    &["io"],
+    &["link"],
+    &["ids", "scram"],
+    &["metadata", "fetching", "sharing", "coordinator"],
+    &["controller", "log"],
+    &["quorum", "replication", "remote"],
+    &["shard"],
+    &["node"],
+    &["inspect"],
+];
+
+/// The folders of `engine/storage/src/log`, lowest first. A folder may import only from the folders before it.
+const LOG_FOLDERS: &[&str] = &["journal", "producers", "segment", "recovery", "partition", "maintenance"];
+
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).expect("a source folder");
+    let paths = entries.map(|entry| entry.expect("an entry").path());
+    paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
+}
+
+/// Returns a file's source without comment lines and `#[cfg(test)]` items.
+fn code_of(file: &Path) -> String {
+    let text = std::fs::read_to_string(file).expect("a source file");
+    let is_code = |line: &&str| !line.trim_start().starts_with("//");
+    let text: String = text.lines().filter(is_code).flat_map(|line| [line, "\n"]).collect();
+    without_test_items(&text)
+}
+
+fn without_test_items(text: &str) -> String {
+    let mut code = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once("#[cfg(test)]") {
+        code.push_str(before);
+        rest = &after[end_of_item(after)..];
+    }
+    code + rest
+}
+
+/// Returns the length of the first item in `text`, up to its semicolon or closing brace.
+fn end_of_item(text: &str) -> usize {
+    let mut depth = 0;
+    for (at, c) in text.char_indices() {
+        match c {
+            ';' if depth == 0 => return at + 1,
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            _ => continue,
+        }
+        if depth == 0 {
+            return at + 1;
+        }
+    }
+    text.len()
+}
+
+/// True if `file`, which is in the folder `source`, is Rust code and not a module of tests.
+fn is_product_source(source: &Path, file: &Path) -> bool {
+    let path = file.strip_prefix(source).expect("the file is inside the source folder");
+    let is_test = path.with_extension("").iter().any(|part| part.to_string_lossy().ends_with("tests"));
+    !is_test && path.extension().is_some_and(|extension| extension == "rs")
+}
+
+fn manifest(package: &str) -> String {
+    std::fs::read_to_string(root().join(package).join("Cargo.toml")).expect("a package has a manifest")
+}
+
+/// Returns the folder of each package in the workspace, except this one.
+fn packages() -> Vec<String> {
+    let manifest = manifest("");
+    let (_, rest) = manifest.split_once("\nmembers = [").expect("the workspace lists its members");
+    let (list, _) = rest.split_once(']').expect("the list ends");
+    let packages: Vec<_> = list.split('"').skip(1).step_by(2).filter(|it| *it != "engine/tidy").collect();
+    assert!(packages.len() > 10, "the members were not recognized: {packages:?}");
+    packages.into_iter().map(str::to_owned).collect()
+}
+
+fn engine_modules() -> impl Iterator<Item = (Vec<String>, String)> {
+    ENGINE_SOURCES.into_iter().flat_map(modules)
+}
+
+/// Returns the code of each non-test module under `folder`, by module path.
+fn modules(folder: &str) -> BTreeMap<Vec<String>, String> {
+    let source = root().join(folder);
+    let mut modules = BTreeMap::new();
+    for file in sources(&source) {
+        let path = file.strip_prefix(&source).expect("the file is inside the source folder").with_extension("");
+        let mut parts: Vec<String> = path.iter().map(|part| part.to_string_lossy().into_owned()).collect();
+        if !is_product_source(&source, &file) || parts == ["main"] {
+            continue;
+        }
+        parts.pop_if(|last| *last == "mod" || *last == "lib");
+        modules.insert(parts, code_of(&file));
+    }
+    modules
+}
+
+/// Returns the `crate::` and `super::` paths used in module `here`, resolved from the crate root.
+fn referenced_paths(code: &str, here: &[String]) -> Vec<Vec<String>> {
+    let mut found = Vec::new();
+    for (at, root) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        let is_start = !code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':');
+        let from = if root == "crate::" { &[][..] } else { &here[..here.len().saturating_sub(1)] };
+        if is_start {
+            collect(&code[at + root.len()..], from.to_vec(), &mut found);
+        }
+    }
+    found
+}
+
+/// Parses the path or brace group at the start of `text` and adds each result, prefixed with `path`, to `found`.
+fn collect(text: &str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) {
+    if let Some(group) = text.strip_prefix('{') {
+        let (mut depth, mut begun) = (0, 0);
+        for (at, c) in group.char_indices() {
+            if depth == 0 && matches!(c, ',' | '}') {
+                collect(group[begun..at].trim_start(), path.clone(), found);
+                begun = at + 1;
+            }
+            match c {
+                '}' if depth == 0 => return,
+                '{' => depth += 1,
+                '}' => depth -= 1,
+                _ => {}
+            }
+        }
+        return;
+    }
+    let name: String = text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+    let rest = &text[name.len()..];
+    match name.as_str() {
+        "" | "self" => {}
+        "super" => drop(path.pop()),
+        _ => path.push(name),
+    }
+    match rest.strip_prefix("::") {
+        Some(rest) => collect(rest, path, found),
+        None => found.push(path),
+    }
+}
+
+#[test]
+fn layers_point_one_way() {
+    let rank = |module: &str| LAYERS.iter().position(|layer| layer.contains(&module));
+    let mut wrong = Vec::new();
+    for (here, code) in engine_modules() {
+        let Some(own) = here.first().and_then(|top| rank(top)) else { continue };
+        for path in referenced_paths(&code, &here) {
+            let used = path.first().map(String::as_str).unwrap_or_default();
+            if used != here[0] && rank(used).is_some_and(|used| used >= own) {
+                wrong.push(format!("{} uses {}", here.join("::"), path.join("::")));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let all: BTreeSet<_> = engine_modules().filter_map(|(path, _)| path.first().cloned()).collect();
+    assert!(all.iter().all(|top| rank(top).is_some()), "every top-level module must be listed in LAYERS: {all:?}");
+}
+
+/// Maps each name that `log/mod.rs` imports or re-exports from one of its folders to that folder.
+fn log_reexports(code: &str) -> BTreeMap<&str, &str> {
+    let mut folders = BTreeMap::new();
+    for (_, import) in code.split(';').filter_map(|statement| statement.split_once("use ")) {
+        let import = import.trim_start_matches("crate::log::").trim_start_matches("self::");
+        assert!(!import.contains('*') && !import.starts_with('{'), "expected named items of one folder: {import}");
+        let Some(folder) = import.split("::").next().filter(|first| LOG_FOLDERS.contains(first)) else { continue };
+        // The last word of an item is its name or its alias.
+        let names =
+            import.split(',').filter_map(|item| item.rsplit([' ', '\n', ':', '{', '}']).find(|word| !word.is_empty()));
+        folders.extend(names.map(|name| (name, folder)));
+    }
+    folders
+}
+
+#[test]
+fn log_folders_import_only_from_lower_folders() {
+    let modules = modules(STORAGE);
+    let reexports = log_reexports(&modules[&vec!["log".to_owned()]]);
+    assert_eq!(reexports.get("Log"), Some(&"partition"), "the re-exports of log/mod.rs were not recognized");
+    let rank = |name: &str| LOG_FOLDERS.iter().position(|folder| *folder == name);
+    let mut violations = Vec::new();
+    for (here, code) in modules.iter().filter(|(here, _)| here.len() > 1 && here[0] == "log") {
+        let own = rank(&here[1]).unwrap_or_else(|| panic!("log::{} is not listed in LOG_FOLDERS", here[1]));
+        for path in referenced_paths(&code.replace("pub(in crate::log)", ""), here) {
+            let is_allowed = match path.as_slice() {
+                // Importing `log` itself or `log::*` would hide which folders are used.
+                [top] => top != "log",
+                [top, name, ..] if top == "log" => {
+                    let folder = reexports.get(name.as_str()).copied().unwrap_or(name);
+                    rank(folder).is_none_or(|used| used <= own)
+                }
+                _ => true,
+            };
+            if !is_allowed {
+                violations.push(format!("{} uses {}", here.join("::"), path.join("::")));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+/// True if `code` contains `name` as a whole identifier.
+fn has_identifier(code: &str, name: &str) -> bool {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == name)
+}
+
+/// The number of methods of the type `name` in each engine module that has any. Trait implementations count too.
+fn methods_by_module(name: &str) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for (module, code) in modules(STORAGE) {
+        for (at, _) in code.match_indices("\nimpl") {
+            let block = &code[at..at + end_of_item(&code[at..])];
+            let Some((header, body)) = block.split_once('{') else { continue };
+            if header.trim_end().rsplit([' ', ':']).next() == Some(name) {
+                *counts.entry(module.join("::")).or_default() += body.matches(" fn ").count();
+            }
+        }
+    }
+    counts
+}
+
+#[test]
+fn central_types_stay_small() {
+    let limits = [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
+    for (name, max_files, max_methods) in limits {
+        let counts = methods_by_module(name);
+        let (files, methods) = (counts.len(), counts.values().sum::<usize>());
+        assert!(methods > 0, "found no methods of {name}; update this test if the type was renamed");
+        assert!(
+            files <= max_files && methods <= max_methods,
+            "{name} has {methods} methods in {files} files, but the limit is {max_methods} in {max_files}; \
+             move code into a type of its own: {counts:#?}"
+        );
+    }
+}
+
+/// Below `shard/`, only a module that implements `Shard` may name the type, and no service's module may implement it.
+#[test]
+fn services_do_not_take_a_shard() {
+    let implementers = methods_by_module("Shard");
+    let mut wrong = Vec::new();
+    for (module, code) in modules("engine/storage/src/shard") {
+        let Some(folder) = module.first() else { continue };
+        let path = format!("shard::{}", module.join("::"));
+        let is_allowed =
+            ["apply", "produce", "replicas"].contains(&folder.as_str()) && implementers.contains_key(&path);
+        if !is_allowed && has_identifier(&code, "Shard") {
+            wrong.push(path);
+        }
+    }
+    assert!(wrong.is_empty(), "these modules name `Shard`; pass a lower service or an upcall instead: {wrong:?}");
+}
+
+/// Maps each module to the other modules that it uses.
+type Imports = BTreeMap<Vec<String>, BTreeSet<Vec<String>>>;
+
+/// Returns the imports between the files under `folder`, which is the root of a crate. A module's use of its own
+/// submodules counts only if the path starts with `crate::`.
+fn imports(folder: &str) -> Imports {
+    let modules = modules(folder);
+    let module_of = |path: &Vec<String>| -> Option<Vec<String>> {
+        (1..=path.len()).rev().map(|len| path[..len].to_vec()).find(|path| modules.contains_key(path))
+    };
+    let uses = |here: &Vec<String>, code: &String| -> BTreeSet<Vec<String>> {
+        referenced_paths(code, here).iter().filter_map(module_of).filter(|used| used != here).collect()
+    };
+    modules.iter().map(|(here, code)| (here.clone(), uses(here, code))).collect()
+}
+
+/// Returns the groups of modules in which each module uses all others, directly or indirectly.
+fn cycles(imports: &Imports) -> BTreeSet<Vec<String>> {
+    let reachable_from = |start| {
+        let mut reached = BTreeSet::new();
+        let mut pending = vec![start];
+        while let Some(module) = pending.pop() {
+            pending.extend(imports.get(module).into_iter().flatten().filter(|used| reached.insert(*used)));
+        }
+        reached
+    };
+    let reachable: BTreeMap<_, _> = imports.keys().map(|module| (module, reachable_from(module))).collect();
+    let mut cycles = BTreeSet::new();
+    for (module, reached) in &reachable {
+        let leads_back = |other: &&&Vec<String>| reachable.get(**other).is_some_and(|it| it.contains(module));
+        cycles.insert(reached.iter().filter(leads_back).map(|other| other.join("::")).collect());
+    }
+    cycles.remove(&Vec::new());
+    cycles
+}
+
+#[test]
+fn cycles_are_found() {
+    let module = |name: char| vec![name.to_string()];
+    let edges = [('a', "b"), ('b', "cd"), ('c', "a"), ('d', "e"), ('f', "a")];
+    let imports = edges.map(|(from, to)| (module(from), to.chars().map(module).collect())).into();
+    assert_eq!(Vec::from_iter(cycles(&imports)), [["a", "b", "c"]]);
+}
+
+#[test]
+fn top_level_modules_have_no_cycles() {
+    let mut wrong = Vec::new();
+    for package in packages() {
+        let mut top_level = Imports::new();
+        for (module, used) in imports(&format!("{package}/src")).into_iter().filter(|(module, _)| !module.is_empty()) {
+            let others = used.iter().filter(|used| used[0] != module[0]).map(|used| used[..1].to_vec());
+            top_level.entry(module[..1].to_vec()).or_default().extend(others);
+        }
+        wrong.extend(cycles(&top_level).iter().map(|cycle| format!("{package}: {}", cycle.join(", "))));
+    }
+    assert!(wrong.is_empty(), "these modules import each other:\n{}", wrong.join("\n"));
+}
+
+/// A crate is compiled on few threads, and again as a whole after each change.
+#[test]
+fn crates_stay_small() {
+    const MAX_PRODUCT_LINES: usize = 50_000;
+    for package in packages() {
+        let source = root().join(&package).join("src");
+        let files = sources(&source).into_iter().filter(|file| is_product_source(&source, file));
+        let texts = files.map(|file| std::fs::read_to_string(file).expect("a source file"));
+        let lines: usize = texts.map(|text| without_test_items(&text).lines().count()).sum();
+        println!("{package}: {lines} product lines");
+        assert!((1..=MAX_PRODUCT_LINES).contains(&lines), "{package} has {lines} product lines; split the crate");
+    }
+}
+
+/// Returns the folders of the workspace's packages that `package` or its tests need, directly or indirectly.
+fn needed_packages(package: &str) -> BTreeSet<String> {
+    let workspace = manifest("");
+    let folder_of = |name: &str| {
+        let (_, rest) = workspace.split_once(&format!("\n{name} = {{ path = \""))?;
+        rest.split('"').next()
+    };
+    let mut needed = BTreeSet::from([package.to_owned()]);
+    let mut pending = vec![package];
+    while let Some(next) = pending.pop() {
+        let manifest = manifest(next);
+        assert!(!manifest.contains("{ path"), "{next} must take its dependencies from the workspace");
+        let folders = manifest.lines().filter_map(|line| folder_of(line.split(['.', ' ']).next()?));
+        pending.extend(folders.filter(|folder| needed.insert((*folder).to_owned())));
+    }
+    needed.remove(package);
+    needed
+}
+
+/// Crates that do not need each other compile in parallel, and a change in one does not rebuild the other.
+#[test]
+fn crates_depend_only_on_what_they_may_know() {
+    let allowed: [(&str, &[&str]); 5] = [
+        ("loadgen", &["engine/client", "engine/runtime", "engine/wire"]),
+        ("engine/metadata", &["engine/runtime", "engine/wire"]),
+        ("engine/coordinator", &["engine/runtime", "engine/wire"]),
+        ("engine/control", &["engine/metadata", "engine/runtime", "engine/wire"]),
+        ("engine/storage", &["engine/coordinator", "engine/metadata", "engine/runtime", "engine/wire"]),
+    ];
+    for (package, allowed) in allowed {
+        assert_eq!(Vec::from_iter(needed_packages(package)), allowed, "the dependencies of {package}");
+    }
+}
+
+#[test]
+fn cycles_between_the_files_of_the_shard_stay_small() {
+    let mut imports = imports(STORAGE);
+    imports.retain(|module, _| module.first().is_some_and(|top| top == "shard"));
+    assert!(imports.len() > 50, "only {} files were found", imports.len());
+    for cycle in cycles(&imports) {
+        assert!(cycle.len() <= 8, "more than 8 files import each other; move their shared types down: {cycle:#?}");
+    }
+}
+
+#[test]
+fn server_modules_have_no_cycles() {
+    for imports in ["server/src", "server/broker/src"].map(imports) {
+        assert!(imports.values().map(BTreeSet::len).sum::<usize>() > 100, "the parser found too few dependencies");
+        assert_eq!(cycles(&imports), BTreeSet::new());
+    }
+}
+
+/// Beginnings of the names of configs that the code reads under a name which it builds from parts.
+const COMPOSED_CONFIG_NAMES: [&str; 4] = [
+    "controller.quota.window.",
+    "quota.window.",
+    "sasl.oauthbearer.allow.unverified.",
+    "sasl.oauthbearer.jwks.endpoint.re",
+];
+
+/// Configs whose only effect is that their constraint rejects the classes of Kafka plugins.
+const CONSTRAINT_ONLY_CONFIGS: [&str; 2] =
+    ["sasl.oauthbearer.jwt.validator.class", "sasl.server.callback.handler.class"];
+
+#[test]
+fn every_supported_broker_config_is_read() {
+    let is_product = |file: &PathBuf| {
+        let path = file.strip_prefix(root()).expect("the file is inside the workspace");
+        let has_part = |name: &str| path.iter().any(|part| part.to_string_lossy().contains(name));
+        file.extension().is_some_and(|extension| extension == "rs") && has_part("src") && !has_part("tests")
+    };
+    let files = ["engine", "server"].into_iter().flat_map(|folder| sources(&root().join(folder))).filter(is_product);
+    let (tables, others): (Vec<_>, Vec<_>) = files.partition(|file| file.ends_with("broker_configs/table.rs"));
+    let table = code_of(tables.first().expect("the table of broker configs exists"));
+    let code: String = others.iter().map(|file| code_of(file)).collect();
+    let names: Vec<_> = table.split("supported(\"").skip(1).filter_map(|row| row.split('"').next()).collect();
+    assert!(names.len() > 100, "the rows of the table were not recognized");
+    let is_read = |name: &str| {
+        code.contains(&format!("\"{name}\""))
+            || COMPOSED_CONFIG_NAMES.iter().any(|start| name.starts_with(start))
+            || CONSTRAINT_ONLY_CONFIGS.contains(&name)
+    };
+    let unread: Vec<_> = names.into_iter().filter(|name| !is_read(name)).collect();
+    assert!(unread.is_empty(), "no code reads these configs; read them, or define them as `ignored`: {unread:?}");
+}
+
+/// The handlers of the HTTP API must ask the brokers with the caller's identity, or they would bypass the ACLs.
+#[test]
+fn http_handlers_cannot_reach_the_state_of_the_broker() {
+    let state = ["BrokerConfig", "SharedState", "CoreStats", "MetadataImage", "LocalNode", "Security"];
+    let mut wrong = Vec::new();
+    for file in sources(&root().join("server/src/http/api")).iter().filter(|file| !file.ends_with("service.rs")) {
+        let code = code_of(file);
+        let names = state.iter().filter(|name| has_identifier(&code, name));
+        wrong.extend(names.map(|name| format!("{} names {name}", file.display())));
+    }
+    assert!(wrong.is_empty(), "use the admin client instead:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn no_handler_bypasses_the_check_of_the_acls() {
+    // A block of producer ids belongs to the broker, not to a client.
+    let is_exempt = |file: &PathBuf| file.ends_with("changes.rs") || file.ends_with("producer_ids.rs");
+    for file in sources(&root().join("server/broker/src/handlers")).iter().filter(|file| !is_exempt(file)) {
+        let code = code_of(file).replace(".controller(ControllerRequest::DescribeQuorum)", "");
+        for call in [".controller(", "ensure_topic("] {
+            assert!(!code.contains(call), "{} must use handlers::changes, not {call}", file.display());
+        }
+    }
+}
+
+/// Returns true if `text` has a doc comment with a code block that rustdoc would run.
+fn has_doctest(text: &str) -> bool {
+    let comments = text.lines().map(str::trim_start).filter_map(|it| it.strip_prefix("///").or(it.strip_prefix("//!")));
+    let mut openings = comments.filter_map(|line| line.trim().strip_prefix("```")).step_by(2);
+    openings.any(|language| ["", "rust", "no_run", "should_panic", "compile_fail"].contains(&language))
+}
+
+/// A manifest saves a build with `test = false` or `doctest = false`. Cargo would then skip a new test without a word.
+#[test]
+fn no_test_is_in_a_target_that_is_not_tested() {
+    let read = |file: &Path| std::fs::read_to_string(file).expect("a text file");
+    let workspace = read(&root().join("Cargo.toml"));
+    let members = workspace.split("members = [").nth(1).and_then(|list| list.split(']').next()).expect("a list");
+    let mut checked_files = 0;
+    for package in members.split('"').skip(1).step_by(2).map(|member| root().join(member)) {
+        for section in read(&package.join("Cargo.toml")).split("\n[") {
+            let files = match section.split_once("\npath = \"").and_then(|(_, rest)| rest.split('"').next()) {
+                _ if section.starts_with("lib]") => sources(&package.join("src")),
+                Some(path) if section.starts_with("[bin]]") => vec![package.join(path)],
+                _ => continue,
+            };
+            for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "rs")) {
+                let text = read(file);
+                let is_skipped = section.contains("\ntest = false") && text.contains("#[test]")
+                    || section.contains("\ndoctest = false") && has_doctest(&text);
+                assert!(!is_skipped, "{} has a test that its Cargo.toml keeps from running", file.display());
+                checked_files += 1;
+            }
+        }
+    }
+    assert!(checked_files > 200, "the targets in the manifests were not recognized");
+}
+
+/// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
+/// with its connections for the HTTP API. None of the last two runs on a core.
+const MAY_BYPASS_IO: [&str; 10] = [
+    "server/src/runtime.rs",
+    "server/broker/src/run/sampler.rs",
+    "server/src/gateway/connector.rs",
+    "server/src/admin/routing.rs",
+    "server/src/admin/connection.rs",
+    "engine/runtime/src/io/ring",
+    "engine/runtime/src/io/uring",
+    "server/broker/src/logging.rs",
+    "server/src/supervisor.rs",
+    "server/src/http/server.rs",
+];
+
+#[test]
+fn only_listed_modules_bypass_io() {
+    let mut wrong = Vec::new();
+    let is_broker = |package: &String| package.starts_with("server") || package == "engine/client";
+    let others = packages().into_iter().filter(is_broker).map(|package| package + "/src");
+    for file in
+        ENGINE_SOURCES.map(str::to_owned).into_iter().chain(others).flat_map(|folder| sources(&root().join(folder)))
+    {
+        let code = code_of(&file);
+        let path = file.strip_prefix(root()).expect("the file is inside the workspace");
+        let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_background_thread("];
+        if !MAY_BYPASS_IO.iter().any(|allowed| path.starts_with(allowed)) && uses.iter().any(|used| code.contains(used))
+        {
+            wrong.push(path.display().to_string());
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+}

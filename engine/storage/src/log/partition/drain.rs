@@ -92,7 +92,7 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
     let (mut has_abandoned, mut rolls) = (false, 0);
     loop {
         log.borrow_mut().skip_draining_deleted();
-        if !log.borrow().undrained_chunks().next().is_some() {
+        if log.borrow().undrained_chunks().next().is_none() {
             return Ok(());
         }
         open_active(io, log, slots).await?;

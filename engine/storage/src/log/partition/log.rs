@@ -184,7 +184,7 @@ pub(crate) struct Appended {
 
 impl Log {
     /// Restores a log from its checkpointed state, with its files in `dir`. Recovered journal entries are then applied
-    /// with [`Log::replay`].
+    /// with `Log::replay`.
     pub fn restore(record: LogCheckpoint, topic: &str, dir: PathBuf, config: LogConfig) -> Log {
         let end = record.drained_end_offset.max(record.corrupt_ranges.last().map_or(0, |range| range.1));
         let dir_ownership = if record.segments.is_empty() { DirOwnership::None } else { DirOwnership::Unchecked };

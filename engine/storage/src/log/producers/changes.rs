@@ -1,7 +1,7 @@
 //! Producer state as stored in checkpoints: either all of a partition's producers or only those that changed.
 //!
 //! Each producer's state is reference-counted, so that the live log and a checkpoint being written can share it.
-//! Sequence validation and fencing are in [`super::state`].
+//! Sequence validation and fencing are in `super::state`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -19,7 +19,7 @@
 //! `replicated` has the cluster workloads, of which `combined` mixes all features;
 //! `secured` and `guarded` cover SASL and ACLs. `wire` sends single requests to a broker without random faults.
 //!
-//! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
+//! `cargo test -p corelog --test simulation` runs few seeds of each workload, and the nightly script many. `SEEDS` sets
 //! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
 //! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
@@ -204,34 +204,34 @@ mod node_seeds {
 
     #[test]
     fn acknowledged_records_are_kept() {
-        check_workload(RECORDS, 200);
+        check_workload(RECORDS, 100);
     }
 
     #[test]
     fn groups_and_transactions_stay_consistent() {
-        check_workload(COORDINATORS, 100);
+        check_workload(COORDINATORS, 30);
     }
 
     #[test]
     fn tiered_node_survives_store_faults() {
-        check_workload(TIERED_NODE, 12);
+        check_workload(TIERED_NODE, 6);
     }
 
     #[test]
     fn share_group_keeps_locks_and_limits() {
-        check_workload(SHARING, 20);
+        check_workload(SHARING, 8);
     }
 
     #[test]
     fn records_are_kept_over_sasl() {
         let run_seed = |seed| guarded::run_seed(RECORDS.run_seed, seed);
-        check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 16);
+        check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 8);
     }
 
     #[test]
     fn coordinators_stay_consistent_over_sasl() {
         let run_seed = |seed| guarded::run_seed(COORDINATORS.run_seed, seed);
-        check_workload(WorkloadSpec { test: "coordinators_stay_consistent_over_sasl", run_seed, ..COORDINATORS }, 8);
+        check_workload(WorkloadSpec { test: "coordinators_stay_consistent_over_sasl", run_seed, ..COORDINATORS }, 4);
     }
 }
 
@@ -241,42 +241,42 @@ mod cluster_seeds {
 
     #[test]
     fn three_brokers_keep_acknowledged_records() {
-        check_workload(THREE_BROKERS, 24);
+        check_workload(THREE_BROKERS, 8);
     }
 
     #[test]
     fn features_work_in_combination() {
-        check_workload(COMBINED, 8);
+        check_workload(COMBINED, 6);
     }
 
     #[test]
     fn corruption_on_one_replica_is_repaired() {
-        check_workload(REPAIRS, 4);
+        check_workload(REPAIRS, 2);
     }
 
     #[test]
     fn compacted_replicas_converge() {
-        check_workload(COMPACTED, 20);
+        check_workload(COMPACTED, 6);
     }
 
     #[test]
     fn cluster_recovers_after_force_standalone() {
-        check_workload(UNSAFE_RECOVERY, 8);
+        check_workload(UNSAFE_RECOVERY, 4);
     }
 
     #[test]
     fn five_brokers_keep_acknowledged_records() {
-        check_workload(FIVE_BROKERS, 6);
+        check_workload(FIVE_BROKERS, 2);
     }
 
     #[test]
     fn three_brokers_keep_transactions_and_offsets() {
-        check_workload(MOVING_COORDINATORS, 12);
+        check_workload(MOVING_COORDINATORS, 4);
     }
 
     #[test]
     fn operations_finish_and_keep_records() {
-        check_workload(OPERATIONS, 6);
+        check_workload(OPERATIONS, 2);
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod cluster_seeds {
 
     #[test]
     fn tiered_records_survive_store_faults() {
-        check_workload(TIERED, 8);
+        check_workload(TIERED, 3);
     }
 
     #[test]

@@ -29,6 +29,8 @@ struct MonitoredCore {
     core: WeakCore,
     /// (usage, limit) at the previous check for undrained data, the tail cache and the total.
     held: Cell<[(usize, usize); 4]>,
+    /// The usage of each class at the previous check. The limits depend only on it, and are slow to compute.
+    used: Cell<[usize; Class::ALL.len()]>,
 }
 
 impl InvariantMonitor {
@@ -40,7 +42,11 @@ impl InvariantMonitor {
 
     /// Registers a core that has started.
     pub(crate) fn add(&self, core: &Core) {
-        self.cores.borrow_mut().push(MonitoredCore { core: core.downgrade(), held: Cell::default() });
+        self.cores.borrow_mut().push(MonitoredCore {
+            core: core.downgrade(),
+            held: Cell::default(),
+            used: Cell::default(),
+        });
     }
 
     /// Returns core 0, if it is running.
@@ -86,6 +92,10 @@ fn requests(budget: &MemoryBudget) -> usize {
 impl MonitoredCore {
     /// Returns an error message if memory use exceeds a budget.
     fn find_overrun(&self, budget: &MemoryBudget) -> Option<String> {
+        let used = Class::ALL.map(|class| budget.used(class));
+        if self.used.replace(used) == used {
+            return None;
+        }
         // Each pool of the remote tier admits one buffer of any size, so that class is checked with slack below.
         let exceeded: Vec<_> = budget.exceeded().into_iter().filter(|class| *class != Class::Remote).collect();
         if !exceeded.is_empty() {

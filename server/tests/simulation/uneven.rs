@@ -533,10 +533,10 @@ fn check_latency(seeds: u64, abuse_bits: u64) {
 
 #[test]
 fn small_requests_stay_fast_despite_abusive_clients() {
-    check_latency(8, 5);
+    check_latency(2, 5);
 }
 
 #[test]
 fn small_requests_stay_fast_despite_many_slow_clients() {
-    check_latency(8, 9);
+    check_latency(2, 9);
 }

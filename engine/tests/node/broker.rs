@@ -14,7 +14,7 @@ use engine::shard::message::{
     ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction, owner,
 };
 
-use crate::node::test_node::TestNode;
+use super::test_node::TestNode;
 
 /// A handle to a running node with the topic `t`. Valid until the node crashes.
 pub(crate) struct Broker {

@@ -15,9 +15,9 @@ use engine::shard::message::{
     VerifyTransaction, owner,
 };
 
-use crate::node::broker::Broker;
-use crate::node::committed::consume_committed;
-use crate::node::test_node::TestNode;
+use super::broker::Broker;
+use super::committed::consume_committed;
+use super::test_node::TestNode;
 
 /// Partitions of the topic.
 pub(crate) const PARTITIONS: i32 = 3;

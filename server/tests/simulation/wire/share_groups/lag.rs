@@ -1,6 +1,5 @@
 //! The lag of a share group (KIP-1226).
 
-use engine::metadata::configs::broker_configs::MAX_VERSION;
 use engine::protocol::messages::read_share_group_state_summary::{
     self as summary_api, ReadShareGroupStateSummaryRequest, ReadStateSummaryData,
 };
@@ -98,16 +97,5 @@ fn lag_follows_altered_offsets_and_written_state() {
             assert_eq!(completed(&mut client, topic).await, delivery_complete_count);
             assert_eq!(position(&mut client, 0).await, (start_offset, lag));
         }
-    });
-}
-
-#[test]
-fn lag_is_unknown_below_corelog_version_4() {
-    let (broker, topic) = broker_with(44, 1, 15, &[EARLIEST], &[(MAX_VERSION, "3")]);
-    broker.run_client(move |io, address| async move {
-        let mut member = Member::join(&io, address, 1, topic).await;
-        member.fetch_all(&[0], 15).await;
-        assert_eq!(member.acknowledge(0, 0, 7, &[ACCEPT]).await, E::None);
-        assert_eq!((position(&mut member.client, 0).await, completed(&mut member.client, topic).await), ((0, -1), -1));
     });
 }

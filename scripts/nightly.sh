@@ -18,9 +18,9 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds uneven-seeds cluster-seeds combined-seeds large-failover
-  requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines many-cpus
-  log-cleanup cli deploy soak)
+ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
+  large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines
+  many-cpus log-cleanup cli deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -53,6 +53,7 @@ step_advisories() { cargo_deny advisories; }
 step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --workspace --features corelog/planted planted; }
 step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
+step_log_seeds() { SEEDS=130 cargo_test --package corelog-engine --test integration logs_match_reference_model; }
 step_uneven_seeds() { SEEDS=16 cargo_test --package corelog --test simulation uneven::; }
 step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
 step_combined_seeds() {

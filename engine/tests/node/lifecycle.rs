@@ -38,7 +38,9 @@ const PARTITIONS: i32 = 50;
 /// Number of clients. Each partition is used by exactly one client.
 const CLIENTS: i32 = 10;
 /// Default number of seeds. Each seed crashes the node eight times.
-const SEEDS: u64 = 130;
+const SEEDS: u64 = 20;
+/// The number of seeds from which a run must have a million operations. The nightly run has that many.
+const NIGHTLY_SEEDS: u64 = 130;
 
 /// The topic's `delete.retention.ms`: how long tombstones must stay visible.
 const DELETE_RETENTION_MS: i64 = 300;
@@ -704,5 +706,5 @@ fn logs_match_reference_model() {
         running.into_iter().map(|worker| worker.join().expect("all of the worker's seeds pass")).sum()
     });
     println!("{operations} operations over {seeds} seeds");
-    assert!(operations > if seeds < SEEDS { 1_000 * seeds } else { 1_000_000 });
+    assert!(operations > if seeds < NIGHTLY_SEEDS { 1_000 * seeds } else { 1_000_000 });
 }

@@ -212,6 +212,8 @@ fn cores_take_turns_to_recover_large_batches() {
     let node = Node::start_with(&["--journal", "1GiB"], "large-recovery", 4, 128, 4, &[]);
     let batch = plain_batch(15 * MIB + MIB / 2);
     node.on_all("produce", |client| produce(client, &batch));
+    // Reading all batches at once, and copying them, would take more than this.
+    let node = Node { memory_bytes: 110 * MIB, ..node };
     node.kill_and_restart().on_all("recovery and fetch", |client| assert_eq!(fetch_first(client), batch.len()));
 }
 

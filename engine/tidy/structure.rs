@@ -133,7 +133,8 @@ fn referenced_paths(code: &str, here: &[String]) -> Vec<Vec<String>> {
 /// Parses the path or brace group at the start of `text` and adds each result, prefixed with `path`, to `found`.
 fn collect(text: &str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) {
     if let Some(group) = text.strip_prefix('{') {
-        let (mut depth, mut begun) = (0, 0);
+        let mut depth = 0;
+        let mut begun = 0;
         for (at, c) in group.char_indices() {
             if depth == 0 && matches!(c, ',' | '}') {
                 collect(group[begun..at].trim_start(), path.clone(), found);
@@ -246,7 +247,8 @@ fn central_types_stay_small() {
     let limits = [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
     for (name, max_files, max_methods) in limits {
         let counts = methods_by_module(name);
-        let (files, methods) = (counts.len(), counts.values().sum::<usize>());
+        let files = counts.len();
+        let methods = counts.values().sum::<usize>();
         assert!(methods > 0, "found no methods of {name}; update this test if the type was renamed");
         assert!(
             files <= max_files && methods <= max_methods,

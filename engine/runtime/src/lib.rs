@@ -1,4 +1,4 @@
-//! What every other part of Corelog runs on: I/O, the memory budget, statistics and the connections between nodes.
+//! The base layer of the engine: I/O, the memory budget, statistics and the connections between nodes.
 //!
 //! This crate is the only one that reaches the operating system on a core. It must not know logs, metadata or groups.
 //!

@@ -92,7 +92,8 @@ impl Core {
             loop {
                 let (from, token, request) =
                     self.0.control_notify.wait_until(|| self.0.controls.borrow_mut().pop_front()).await;
-                let (core, reply) = (self.clone(), member.request(self.io(), request));
+                let core = self.clone();
+                let reply = member.request(self.io(), request);
                 self.io().spawn(Class::Foreground, async move {
                     let reply = reply.await.expect("the quorum member must reply to every controller request");
                     core.send(from, Message::ControlReply(token, reply));

@@ -18,7 +18,7 @@ pub(crate) enum Execution {
     AwaitsMembers,
 }
 
-/// What a request may change.
+/// The side effects of an API's handler. They decide whether it may run twice, and whether ACLs are confirmed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// The handler can safely run twice, so the dispatcher may abandon it or drop its response when memory is short.

@@ -211,7 +211,8 @@ impl Member {
                 log.persistent().bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id).unwrap_or_default();
             let sender = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
             let own = Greeting { sender, offer: VersionOffer::new(Version::V1, config.settings.max_version()) };
-            let (member, peers_io) = (self.clone(), io.clone());
+            let member = self.clone();
+            let peers_io = io.clone();
             let peers = Peers::new(&io, config.trust.clone(), own, move |event| member.receive(&peers_io, event));
             if let Some(address) = config.listen {
                 let listener = io.listen(address).await.map_err(|error| {

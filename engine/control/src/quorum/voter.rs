@@ -164,7 +164,8 @@ impl PauseDetector {
 
     fn spawn_timer(self: &Rc<PauseDetector>, io: &Io) {
         let ticked = self.ticked.clone();
-        let (task_io, weak) = (io.clone(), Rc::downgrade(self));
+        let task_io = io.clone();
+        let weak = Rc::downgrade(self);
         io.spawn(Class::Foreground, async move {
             while weak.upgrade().inspect(|it| it.observe(task_io.now())).is_some() {
                 or(ticked.notified_since(ticked.generation()), task_io.sleep(TICK * HEARTBEAT_TICKS as u32)).await;

@@ -32,7 +32,7 @@ const PARSED_SHARES: usize = 8;
 /// The part of a node's memory that one read may take, in 64ths. A single batch can be that large.
 const READ_SHARES: usize = 32;
 /// The size above which an object is parsed on another thread, so that the core stays responsive.
-pub(crate) const LARGE_OBJECT_BYTES: usize = 1 << 20;
+const LARGE_OBJECT_BYTES: usize = 1 << 20;
 /// How often an object with its own checksum is read before it counts as corrupt. A response can be damaged.
 const SEALED_READ_ATTEMPTS: usize = 3;
 

@@ -76,7 +76,8 @@ impl Builds {
 fn finalize(cluster: &Cluster, clients: &Rc<Clients>) -> bool {
     let clients = clients.clone();
     cluster.world.block_on(cluster.clients, move |io| async move {
-        let (feature, max_version_level) = (CORELOG_VERSION.into(), Version::NEXT.level());
+        let feature = CORELOG_VERSION.into();
+        let max_version_level = Version::NEXT.level();
         let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
         let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
         let reply = clients.router(io, 0).request_any(request, 2).await;

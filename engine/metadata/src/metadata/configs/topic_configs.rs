@@ -366,7 +366,8 @@ fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), Stri
         let text = set.or(find(name)?.config.default)?;
         text.trim().parse::<i64>().ok()
     };
-    let (min, max) = (value("min.compaction.lag.ms"), value("max.compaction.lag.ms"));
+    let min = value("min.compaction.lag.ms");
+    let max = value("max.compaction.lag.ms");
     match (min, max) {
         (Some(min), Some(max)) if min > max => {
             Err(format!("conflict topic config setting min.compaction.lag.ms ({min}) > max.compaction.lag.ms ({max})"))

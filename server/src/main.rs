@@ -28,8 +28,8 @@ use corelog_broker::run::sampler;
 use corelog_broker::security::audit::{Actor, Audit};
 use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
+use engine::io::linux::{self, CoreSpec, Hangups};
 use engine::io::mailbox::Mailbox;
-use engine::io::uring::{self, CoreSpec, Hangups};
 use engine::io::{Class, Io};
 use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
 use engine::metadata::brokers::CLUSTER_LISTENER;
@@ -41,7 +41,7 @@ static ALLOCATOR: MeasuredAllocator = MeasuredAllocator;
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
-        uring::use_builtin_resolvers();
+        linux::use_builtin_resolvers();
     }
     if cli::complete() {
         return ExitCode::SUCCESS;
@@ -95,7 +95,7 @@ fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan) -> Result
     let mailboxes = Mutex::new(mailboxes.into_iter().map(Some).collect());
     let node = Arc::new(Node { config, plan: plan.clone(), notifier, console_url, mailboxes });
     let specs = core_specs(&plan, settings.spin);
-    uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
+    linux::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
 
 /// Chooses and logs the CPUs of all threads, and moves the helper threads to theirs.
@@ -109,7 +109,7 @@ fn place_threads(host: &Host, settings: &Settings) -> Result<CorePlan, String> {
         tracing::warn!("--cores lists CPU {cpu} more than once; several threads share that CPU, which is slower");
     }
     let helpers = plan.helper_cpus(&topology);
-    uring::set_helper_cpus(&helpers);
+    linux::set_helper_cpus(&helpers);
     let threads = core_specs(&plan, settings.spin).into_iter().zip(plan.all());
     let threads: Vec<String> = threads.map(|(spec, cpu)| format!("{}={cpu}", spec.name)).collect();
     tracing::info!("CPU of each thread: {} helpers={}", threads.join(" "), CoreList(&helpers));
@@ -129,7 +129,7 @@ fn broker_config(
         Some(bytes) => check_memory(bytes, shards, available_memory(host).unwrap_or(u64::MAX))?,
         None => sizing::default_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
     };
-    check_address_space(memory_bytes, uring::max_address_space())?;
+    check_address_space(memory_bytes, linux::max_address_space())?;
     check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;
     let mut node = NodeConfig {
         data_dirs: settings.data_dirs.clone(),
@@ -193,7 +193,7 @@ fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Sec
         let audit = security.audit.clone();
         cluster.trust.set_failure_callback(move |peer, reason| {
             let actor = Actor { principal: None, peer, listener: CLUSTER_LISTENER, gateway: None };
-            audit.record_auth_failure(uring::wall_clock_ms(), &actor, "TLS", reason);
+            audit.record_auth_failure(linux::wall_clock_ms(), &actor, "TLS", reason);
         });
     }
     settings.data_dirs.iter().for_each(|dir| warn_if_world_writable(dir));

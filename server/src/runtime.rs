@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Mutex;
 
-use engine::io::uring;
+use engine::io::linux;
 use tokio::runtime::{Builder, Handle};
 
 /// The threads that run tasks. They mostly hash, encrypt and copy.
@@ -27,7 +27,7 @@ pub(crate) fn handle() -> io::Result<Handle> {
     }
     let (sender, receiver) = std::sync::mpsc::channel();
     // The runtime's threads inherit this thread's CPUs, priority and signal mask.
-    uring::spawn_background_thread("async", move || {
+    linux::spawn_background_thread("async", move || {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(WORKER_THREADS).max_blocking_threads(MAX_FILE_THREADS).thread_name("async").enable_all();
         match builder.build() {
@@ -47,7 +47,7 @@ pub(crate) fn handle() -> io::Result<Handle> {
 /// # Errors
 /// If the thread cannot be started.
 pub(crate) fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    uring::spawn_background_thread(name, work)
+    linux::spawn_background_thread(name, work)
 }
 
 /// Like [`spawn_thread`], but waits for the result of `work`.

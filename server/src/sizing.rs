@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::io::{DiskSpace, uring};
+use engine::io::{DiskSpace, linux};
 use engine::limits::{
     JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE, disk_full_threshold,
 };
@@ -65,7 +65,7 @@ impl JournalDisk {
         let mut disks: Vec<JournalDisk> = Vec::new();
         for shard in 0..config.shards {
             let dir = config.journal_base(shard);
-            let space = dir.ancestors().chain([Path::new(".")]).find_map(|path| uring::disk_space(path).ok());
+            let space = dir.ancestors().chain([Path::new(".")]).find_map(|path| linux::disk_space(path).ok());
             let Some(space) = space.filter(|space| space.bytes > 0) else { continue };
             match disks.iter_mut().find(|disk| disk.space.id == space.id) {
                 Some(disk) => disk.journals += 1,

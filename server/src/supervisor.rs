@@ -12,7 +12,7 @@ use std::time::Duration;
 use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health;
 use corelog_broker::limits::HEARTBEAT_INTERVAL;
-use engine::io::uring::{self, Hangups};
+use engine::io::linux::{self, Hangups};
 
 use crate::config::Serve;
 
@@ -22,7 +22,7 @@ use crate::config::Serve;
 /// # Errors
 /// If the thread cannot be started.
 pub fn reload_on_hangup(hangups: Hangups, flags: Serve, config: Arc<BrokerConfig>) -> io::Result<()> {
-    uring::spawn_background_thread("reload", move || {
+    linux::spawn_background_thread("reload", move || {
         loop {
             hangups.wait();
             config.shared.reload_requested.store(true, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl Notifier {
         let interval = watchdog.map_or(HEARTBEAT_INTERVAL, |timeout| HEARTBEAT_INTERVAL.min(timeout / 4));
         notifier.advance(Phase::Starting);
         let own = notifier.clone();
-        uring::spawn_background_thread("notify", move || {
+        linux::spawn_background_thread("notify", move || {
             loop {
                 std::thread::park_timeout(interval);
                 if own.advance(Phase::Starting) != Phase::Starting && watchdog.is_some() && own.is_live() {
@@ -108,7 +108,7 @@ impl Notifier {
     }
 
     fn is_live(&self) -> bool {
-        health::is_live(&self.config.shared, self.config.node.shards, uring::now())
+        health::is_live(&self.config.shared, self.config.node.shards, linux::now())
     }
 
     fn send(&self, message: &str) -> bool {

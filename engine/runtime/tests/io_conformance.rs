@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::linux::{self, CoreSpec};
 use engine_runtime::io::local::oneshot;
 use engine_runtime::io::mailbox::{Mailbox, mailboxes};
 use engine_runtime::io::sim::{self, Faults};
-use engine_runtime::io::uring::{self, CoreSpec};
 use engine_runtime::io::{Class, DetachedStream, File, Io, OpenMode, Stream};
 use engine_runtime::memory::{self, MemoryBudget};
 
@@ -120,7 +120,7 @@ fn on_uring(name: &str) {
         ..CoreSpec::new(format!("core-{core}"), None, Duration::ZERO)
     };
     let body = case.body;
-    uring::run((0..CORES).map(small).collect(), move |io| body(io, world.clone())).unwrap();
+    linux::run((0..CORES).map(small).collect(), move |io| body(io, world.clone())).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
@@ -779,7 +779,7 @@ fn an_idle_core_sleeps_until_any_thread_wakes_it() {
         }
     };
     let (done, ended) = std::sync::mpsc::channel();
-    std::thread::spawn(move || done.send(uring::run(vec![CoreSpec::new("idle", None, Duration::ZERO)], main).is_ok()));
+    std::thread::spawn(move || done.send(linux::run(vec![CoreSpec::new("idle", None, Duration::ZERO)], main).is_ok()));
     assert_eq!(ended.recv_timeout(Duration::from_secs(120)), Ok(true));
 }
 

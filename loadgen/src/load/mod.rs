@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use engine_client::{Client, Cluster};
-use engine_runtime::io::uring::{self, CoreSpec};
+use engine_runtime::io::linux::{self, CoreSpec};
 use engine_runtime::io::{Class, Io};
 
 use crate::report::progress::Progress;
@@ -111,7 +111,7 @@ type ThreadMain = dyn Fn(Io) -> futures_lite::future::BoxedLocal<()> + Send + Sy
 
 /// Takes a trait object, so that the engine's thread setup is compiled only once.
 fn run_threads(threads: Vec<CoreSpec>, main: Arc<ThreadMain>) -> Result<()> {
-    Ok(uring::run(threads, move |io| main(io))?)
+    Ok(linux::run(threads, move |io| main(io))?)
 }
 
 /// Runs the plan to its end, or until SIGINT or SIGTERM. Failures of the run are part of the measurements.

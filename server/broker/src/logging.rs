@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
-use engine::io::uring;
+use engine::io::linux;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -71,7 +71,7 @@ pub fn start(LogSettings { format, levels }: LogSettings) -> LevelControl {
     let is_json = format == LogFormat::Json;
     IS_JSON.store(is_json, Ordering::Relaxed);
     let (sender, queue) = channel();
-    if uring::spawn_background_thread("log", move || write(&queue)).is_ok() {
+    if linux::spawn_background_thread("log", move || write(&queue)).is_ok() {
         assert!(LOG_SENDER.set(sender).is_ok(), "logging is started only once");
     }
     let (filter, handle) = reload::Layer::new(levels.filter());
@@ -116,7 +116,7 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
             }
         }
     };
-    uring::spawn_background_thread("audit", write).map(|()| sender).map_err(to_message)
+    linux::spawn_background_thread("audit", write).map(|()| sender).map_err(to_message)
 }
 
 fn open_audit(path: &Path) -> io::Result<File> {

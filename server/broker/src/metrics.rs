@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::store::StoreErrorKind;
-use engine::io::{Instant, uring};
+use engine::io::{Instant, linux};
 use engine::memory::Class;
 use engine::metadata::configs::broker_configs::Settings;
 use engine::metadata::image::MetadataImage;
@@ -64,7 +64,7 @@ struct Node {
 
 /// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
 pub fn page(config: &BrokerConfig, process: &ProcFiles) -> String {
-    let (shared, settings, now) = (&config.shared, &config.node.settings, uring::now());
+    let (shared, settings, now) = (&config.shared, &config.node.settings, linux::now());
     let (image, certificates) = (shared.image(), config.security.all_tls());
     let topics = topics::TopicSnapshot::new(&shared.topics.lock(), now);
     let node = Node {
@@ -73,7 +73,7 @@ pub fn page(config: &BrokerConfig, process: &ProcFiles) -> String {
         shards: config.node.shards,
         cpus: shared.cpus.clone(),
         now,
-        start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(uring::wall_clock_ms),
+        start_time_ms: shared.start_time_ms.get().copied().unwrap_or_else(linux::wall_clock_ms),
         is_clustered: config.node.cluster.is_some(),
         data_dirs: config.node.data_dirs.clone(),
         certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),

@@ -8,7 +8,7 @@ use corelog_broker::addresses::parse_address;
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use corelog_broker::security::node::HTTP_LISTENER;
 use corelog_broker::security::scope::{Configs, Scope};
-use engine::io::uring::canonical_host_name;
+use engine::io::linux::canonical_host_name;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 
 /// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. The host may be empty.

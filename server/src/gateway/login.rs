@@ -19,7 +19,7 @@ use corelog_broker::security::node::{HTTP_LISTENER, Security};
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
 use corelog_broker::security::sasl::scram::Login;
 use corelog_broker::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
-use engine::io::uring;
+use engine::io::linux;
 use engine::metadata::brokers::EndpointType;
 use engine::metadata::image::MetadataImage;
 use engine::metadata::quotas;
@@ -293,9 +293,9 @@ impl Logins {
         let [by_address, of_all] = &mut *self.rates.lock().expect("the lock of the login rates is not poisoned");
         let quota = quotas::connection_rate(&image.quotas, address);
         by_address
-            .admit(uring::now(), windows, address, quota)
+            .admit(linux::now(), windows, address, quota)
             .or(Err(LoginError::Limited("connection_creation_rate")))?;
-        let admitted = of_all.admit(uring::now(), windows, peer.bound, max_rate.map(|rate| rate as f64));
+        let admitted = of_all.admit(linux::now(), windows, peer.bound, max_rate.map(|rate| rate as f64));
         admitted.or(Err(LoginError::Limited(rate_setting)))
     }
 

@@ -21,7 +21,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use engine::io::uring;
+use engine::io::linux;
 
 use crate::cores::parse_cores;
 
@@ -51,9 +51,9 @@ impl Host {
     pub fn current() -> Host {
         Host {
             root: "/".into(),
-            inherited_cpus: uring::inherited_cpus(),
-            permitted_cpus: uring::permitted_cpus(),
-            descriptors: uring::raise_descriptor_limit(),
+            inherited_cpus: linux::inherited_cpus(),
+            permitted_cpus: linux::permitted_cpus(),
+            descriptors: linux::raise_descriptor_limit(),
         }
     }
 

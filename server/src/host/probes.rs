@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use engine::io::uring;
+use engine::io::linux;
 use engine::node::JournalLocation;
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
@@ -33,7 +33,7 @@ const MIN_MIB_PER_SECOND: f64 = 100.0;
 pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -> Result<Vec<Finding>, String> {
     let nics = tuning::select_nics(host, interfaces)?;
     let (cores, limit) = cpus::core_plan(host, &cpus::topology(host), settings)?;
-    let io_uring = uring::check_io_uring().map_or_else(|error| fail(error.to_string()), |()| pass("available"));
+    let io_uring = linux::check_io_uring().map_or_else(|error| fail(error.to_string()), |()| pass("available"));
     let mut findings = vec![
         Finding::new("io_uring", io_uring),
         Finding::new("locked memory", locked_memory(cores.all().len())),
@@ -52,7 +52,7 @@ pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -
 }
 
 fn locked_memory(threads: usize) -> Outcome {
-    match uring::check_locked_memory(threads) {
+    match linux::check_locked_memory(threads) {
         Ok(true) => pass("enough for the io_uring queues"),
         Ok(false) => warn("the limit allows only small io_uring queues; remove it (ulimit -l, LimitMEMLOCK=infinity)"),
         Err(error) => fail(error.to_string()),
@@ -149,7 +149,7 @@ impl DiskSpeed {
     #[expect(clippy::disallowed_methods, reason = "a subcommand has no Io")]
     fn measure(dir: &Path) -> io::Result<DiskSpeed> {
         // A broker may be running on this disk, so most of the free space must remain.
-        let max_bytes = MAX_TEST_BYTES.min(uring::disk_space(dir)?.bytes_available / 10);
+        let max_bytes = MAX_TEST_BYTES.min(linux::disk_space(dir)?.bytes_available / 10);
         if max_bytes < CHUNK as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -164,21 +164,21 @@ impl DiskSpeed {
         let mut memory = vec![0; CHUNK + BLOCK];
         aws_lc_rs::rand::fill(&mut memory).map_err(|_| io::Error::other("no random numbers are available"))?;
         let chunk = &memory[memory.as_ptr().align_offset(BLOCK)..][..CHUNK];
-        let (start, mut bytes) = (uring::now(), 0);
-        while bytes == 0 || (bytes + CHUNK as u64 <= max_bytes && uring::now().since(start) < MAX_TEST_TIME) {
+        let (start, mut bytes) = (linux::now(), 0);
+        while bytes == 0 || (bytes + CHUNK as u64 <= max_bytes && linux::now().since(start) < MAX_TEST_TIME) {
             file.write_all_at(chunk, bytes)?;
             bytes += CHUNK as u64;
         }
         file.sync_all()?;
-        let mib_per_second = (bytes >> 20) as f64 / uring::now().since(start).as_secs_f64();
+        let mib_per_second = (bytes >> 20) as f64 / linux::now().since(start).as_secs_f64();
 
         // Like the journal, overwrite allocated blocks, so that a flush has no filesystem metadata to write.
-        let (start, mut flushes) = (uring::now(), Vec::new());
-        while flushes.is_empty() || (flushes.len() < MAX_FLUSHES && uring::now().since(start) < MAX_TEST_TIME) {
-            let before = uring::now();
+        let (start, mut flushes) = (linux::now(), Vec::new());
+        while flushes.is_empty() || (flushes.len() < MAX_FLUSHES && linux::now().since(start) < MAX_TEST_TIME) {
+            let before = linux::now();
             file.write_all_at(&chunk[..BLOCK], (flushes.len() * BLOCK) as u64)?;
             file.sync_data()?;
-            flushes.push(uring::now().since(before));
+            flushes.push(linux::now().since(before));
         }
         flushes.sort_unstable();
         Ok(DiskSpeed { mib_per_second, flushes })

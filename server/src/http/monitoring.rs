@@ -16,7 +16,7 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health::{is_live, is_ready};
 use corelog_broker::http_memory::Charge;
 use corelog_broker::metrics::{self, ProcFiles};
-use engine::io::{Instant, uring};
+use engine::io::{Instant, linux};
 use engine::stats::{CoreStats, Gauge, ReplicationStats};
 use tokio::sync::Mutex;
 
@@ -83,7 +83,7 @@ impl Monitoring {
                     None => "the request has no Authorization header",
                     Some(_) => "the token or password is wrong",
                 };
-                security.audit.record_auth_failure(uring::wall_clock_ms(), &peer.actor(None), guard.scheme(), reason);
+                security.audit.record_auth_failure(linux::wall_clock_ms(), &peer.actor(None), guard.scheme(), reason);
                 let challenge = [(WWW_AUTHENTICATE, format!("{} realm=\"corelog\"", guard.scheme()))];
                 (challenge, plain(StatusCode::UNAUTHORIZED, "authentication required; see --metrics-auth\n"))
                     .into_response()
@@ -118,7 +118,7 @@ impl Monitoring {
                     probe(problem.is_none(), &problem.unwrap_or_default())
                 }
             },
-            "/live" => probe(is_live(shared, shards, uring::now()), "a core is stalled or has not started"),
+            "/live" => probe(is_live(shared, shards, linux::now()), "a core is stalled or has not started"),
             _ => plain(StatusCode::NOT_FOUND, "not found; the paths for monitoring are /metrics, /ready and /live\n"),
         }
     }
@@ -130,14 +130,14 @@ impl Monitoring {
         let (mut pages, monitoring) = (self.pages.lock().await, self.clone());
         pages.retain(|page| page.strong_count() > 0);
         let newest = pages.last().filter(|_| pages.len() >= MAX_OWN_PAGES).and_then(Weak::upgrade);
-        if let Some(page) = newest.filter(|page| uring::now().since(page.rendered_at) < MAX_PAGE_AGE) {
+        if let Some(page) = newest.filter(|page| linux::now().since(page.rendered_at) < MAX_PAGE_AGE) {
             return respond(page);
         }
         let render = move || {
             let text = metrics::page(&monitoring.config, &monitoring.process);
             let memory = monitoring.config.shared.http_memory.empty_charge();
             memory.force_grow(text.len());
-            Arc::new(MetricsPage { text, rendered_at: uring::now(), _memory: memory })
+            Arc::new(MetricsPage { text, rendered_at: linux::now(), _memory: memory })
         };
         match runtime::on_thread("metrics", render).await {
             Ok(page) => {

@@ -36,7 +36,7 @@ pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTr
 }
 
 fn start(folder: &Folder) -> Broker {
-    let cpu = engine::io::uring::inherited_cpus()[0];
+    let cpu = engine::io::linux::inherited_cpus()[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &format!("{cpu},{cpu}"), "--memory", "512MiB", "--journal", "128MiB"]);
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir"]).arg(folder.data());

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use corelog::cores::parse_cores;
-use engine::io::uring::inherited_cpus;
+use engine::io::linux::inherited_cpus;
 
 use crate::broker::{Broker, Folder, await_some, command};
 

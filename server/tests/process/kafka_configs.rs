@@ -124,7 +124,7 @@ impl Nodes {
     fn command(&self, id: u8, text: &str) -> Command {
         let root = self.folder.path(&id.to_string());
         let text = text.replace("{id}", &id.to_string()).replace(SAMPLE_DIR, root.to_str().unwrap());
-        let core = engine::io::uring::inherited_cpus()[0].to_string();
+        let core = engine::io::linux::inherited_cpus()[0].to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.args(["--cores", &core, "--memory", "64MiB", "--journal", "32MiB", "--http", "off"]);
         command.env_clear().env("STRIMZI_BROKER_ID", id.to_string()).current_dir(&root).stdin(Stdio::null());
@@ -504,7 +504,7 @@ fn a_listener_without_a_host_serves_ipv4_and_ipv6() {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
         let mut client = Client::connect(address).unwrap();
         let advertised = client.request(&request, 12, |it| (it.brokers[0].host.to_string(), it.brokers[0].port));
-        assert_eq!(advertised.unwrap(), (engine::io::uring::canonical_host_name().unwrap(), port.into()));
+        assert_eq!(advertised.unwrap(), (engine::io::linux::canonical_host_name().unwrap(), port.into()));
     }
 }
 

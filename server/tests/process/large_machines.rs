@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use engine::io::uring::inherited_cpus;
+use engine::io::linux::inherited_cpus;
 
 use crate::broker::{Broker, Exited, Folder};
 use crate::client::Client;

@@ -114,7 +114,7 @@ fn a_running_broker_serves_the_documented_metrics() {
 #[test]
 fn each_core_reports_its_cpu_and_busy_time() {
     let folder = Folder::new("metrics-cores");
-    let cpus = engine::io::uring::inherited_cpus();
+    let cpus = engine::io::linux::inherited_cpus();
     let (first, last) = (cpus[0], cpus[cpus.len() - 1]);
     let (_broker, address) = start_with_metrics(&folder, &["--metadata-cores", &last.to_string()]);
     for (core, cpu) in [first, last].into_iter().enumerate() {

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use engine::io::uring::inherited_cpus;
+use engine::io::linux::inherited_cpus;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
 use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};

@@ -90,7 +90,7 @@ impl<M: Send + 'static> Mailbox<M> {
         Cost::Messages.add(1);
         let inbox = &self.inboxes[to];
         match &io.0 {
-            Backend::Uring(_) => inbox.push(message),
+            Backend::Linux(_) => inbox.push(message),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => {
                 inbox.staged[self.core].push(message);

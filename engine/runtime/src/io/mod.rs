@@ -1,6 +1,6 @@
 //! The I/O abstraction: clocks, randomness, disk, network, tasks and inter-core mailboxes.
 //!
-//! All other engine code performs I/O through an [`Io`], a concrete handle with two backends: [`uring`], a glommio
+//! All other engine code performs I/O through an [`Io`], a concrete handle with two backends: [`linux`], a glommio
 //! executor with a dedicated io_uring per core, and `sim`, a seeded simulation. This module does not interpret the
 //! bytes it transfers.
 //!
@@ -10,18 +10,19 @@
 
 pub mod buffer;
 mod disk_activity;
+mod driver;
 pub mod fault;
+pub mod linux;
 pub mod local;
 pub mod mailbox;
 mod rate_limiter;
-mod ring;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod store;
+mod system;
 mod tls;
 mod tls_errors;
 mod unsent;
-pub mod uring;
 mod yield_budget;
 mod zero_copy;
 
@@ -177,7 +178,7 @@ impl CoreState {
 
 #[derive(Clone)]
 enum Backend {
-    Uring(uring::UringIo),
+    Linux(linux::LinuxIo),
     #[cfg(feature = "sim")]
     Sim(sim::SimIo),
 }
@@ -186,16 +187,16 @@ enum Backend {
 macro_rules! backend {
     ($self:ident, $enum:ident, $io:ident => $call:expr) => {
         match &$self.0 {
-            $enum::Uring($io) => $call,
+            $enum::Linux($io) => $call,
             #[cfg(feature = "sim")]
             $enum::Sim($io) => $call,
         }
     };
 }
 
-impl From<uring::UringIo> for Io {
-    fn from(io: uring::UringIo) -> Io {
-        Io(Backend::Uring(io), Rc::default())
+impl From<linux::LinuxIo> for Io {
+    fn from(io: linux::LinuxIo) -> Io {
+        Io(Backend::Linux(io), Rc::default())
     }
 }
 
@@ -224,7 +225,7 @@ impl Io {
     #[inline]
     pub fn busy_time(&self) -> Duration {
         match &self.0 {
-            Backend::Uring(io) => io.busy_time(),
+            Backend::Linux(io) => io.busy_time(),
             #[cfg(feature = "sim")]
             Backend::Sim(_) => Duration::ZERO,
         }
@@ -236,7 +237,7 @@ impl Io {
     #[inline]
     pub fn take_longest_run(&self) -> Duration {
         match &self.0 {
-            Backend::Uring(io) => io.take_longest_run(),
+            Backend::Linux(io) => io.take_longest_run(),
             #[cfg(feature = "sim")]
             Backend::Sim(_) => Duration::ZERO,
         }
@@ -253,7 +254,7 @@ impl Io {
     #[inline]
     pub fn coarse_now(&self) -> Instant {
         match &self.0 {
-            Backend::Uring(io) => io.coarse_now(),
+            Backend::Linux(io) => io.coarse_now(),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.now(),
         }
@@ -262,7 +263,7 @@ impl Io {
     /// Returns true in the simulator, where code can afford checks that are too slow for production.
     #[inline]
     pub fn is_simulated(&self) -> bool {
-        !matches!(self.0, Backend::Uring(_))
+        !matches!(self.0, Backend::Linux(_))
     }
 
     /// Returns true if code may take a shortcut that gives the same result as its general path. Always true in
@@ -270,7 +271,7 @@ impl Io {
     #[inline]
     pub fn allows_shortcuts(&self) -> bool {
         match &self.0 {
-            Backend::Uring(_) => true,
+            Backend::Linux(_) => true,
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.seed() % 4 != 3,
         }
@@ -341,7 +342,7 @@ impl Io {
     /// that yield too rarely; see [`YieldBudget`]. Does nothing in production.
     fn record_work(&self, cost: usize) {
         match &self.0 {
-            Backend::Uring(_) => _ = cost,
+            Backend::Linux(_) => _ = cost,
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.record_work(cost),
         }
@@ -356,7 +357,7 @@ impl Io {
     /// of its directory.
     pub async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let open = async || match &self.0 {
-            Backend::Uring(io) => io.open(path, mode).await.map(FileBackend::Uring),
+            Backend::Linux(io) => io.open(path, mode).await.map(FileBackend::Linux),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.open(path, mode).await.map(FileBackend::Sim),
         };
@@ -401,7 +402,7 @@ impl Io {
     #[inline]
     pub fn unshared_len(&self, path: &Path) -> Option<u64> {
         match &self.0 {
-            Backend::Uring(_) => uring::unshared_len(path),
+            Backend::Linux(_) => linux::unshared_len(path),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.unshared_len(path),
         }
@@ -427,14 +428,14 @@ impl Io {
     /// The buffers are charged to `budget` until the kernel releases them. Only the first call has an effect.
     #[inline]
     pub fn enable_zero_copy(&self, min_bytes: usize, budget: &MemoryBudget) {
-        let by_address = matches!(self.0, Backend::Uring(_));
+        let by_address = matches!(self.0, Backend::Linux(_));
         self.1.zero_copy.get_or_init(|| Rc::new(ZeroCopy::new(min_bytes, budget, by_address, self.stats().clone())));
     }
 
     /// Listens on `address`. Port 0 selects a free port.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         let backend = match &self.0 {
-            Backend::Uring(io) => ListenerBackend::Uring(io.listen(address).await?),
+            Backend::Linux(io) => ListenerBackend::Linux(io.listen(address).await?),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => ListenerBackend::Sim(io.listen(address).await?),
         };
@@ -444,7 +445,7 @@ impl Io {
     /// Connects to `address`.
     pub async fn connect(&self, address: SocketAddr) -> io::Result<Stream> {
         Ok(self.1.stream(match &self.0 {
-            Backend::Uring(io) => StreamBackend::Uring(io.connect(address).await?),
+            Backend::Linux(io) => StreamBackend::Linux(io.connect(address).await?),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => StreamBackend::Sim(io.connect(address).await?),
         }))
@@ -457,7 +458,7 @@ impl Io {
     pub async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         match (address.parse(), &self.0) {
             (Ok(address), _) => Ok(vec![address]),
-            (Err(_), Backend::Uring(_)) => uring::resolve(self, address).await,
+            (Err(_), Backend::Linux(_)) => linux::resolve(self, address).await,
             #[cfg(feature = "sim")]
             (Err(_), Backend::Sim(_)) => Err(io::ErrorKind::NotFound.into()),
         }
@@ -470,7 +471,7 @@ impl Io {
     #[inline]
     pub fn adopt(&self, stream: DetachedStream) -> Stream {
         let plain = self.1.stream(match (&self.0, stream.0) {
-            (Backend::Uring(io), DetachedBackend::Uring(stream)) => StreamBackend::Uring(io.adopt(stream)),
+            (Backend::Linux(io), DetachedBackend::Linux(stream)) => StreamBackend::Linux(io.adopt(stream)),
             #[cfg(feature = "sim")]
             (Backend::Sim(io), DetachedBackend::Sim(stream)) => StreamBackend::Sim(io.adopt(stream)),
             #[cfg(feature = "sim")]
@@ -486,7 +487,7 @@ impl Io {
     /// Fails if the thread cannot be spawned.
     pub async fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match &self.0 {
-            Backend::Uring(_) => uring::spawn_blocking(self, work).await,
+            Backend::Linux(_) => linux::spawn_blocking(self, work).await,
             #[cfg(feature = "sim")]
             Backend::Sim(_) => Ok(work()),
         }
@@ -499,7 +500,7 @@ pub struct File(FileBackend, Option<Rc<DiskActivity>>);
 
 #[derive(Clone)]
 enum FileBackend {
-    Uring(uring::UringFile),
+    Linux(linux::LinuxFile),
     #[cfg(feature = "sim")]
     Sim(sim::SimFile),
 }
@@ -680,7 +681,7 @@ impl File {
     /// Like [`File::truncate`], but uses a separate thread on kernels where that call blocks the core.
     pub async fn truncate_without_blocking(&self, io: &Io, len: u64) -> io::Result<()> {
         match &self.0 {
-            FileBackend::Uring(file) if file.truncate_blocks() => file.truncate_on_thread(io, len).await,
+            FileBackend::Linux(file) if file.truncate_blocks() => file.truncate_on_thread(io, len).await,
             _ => self.truncate(len).await,
         }
     }
@@ -722,7 +723,7 @@ fn assert_aligned(position: u64, len: usize) {
 pub struct Listener(ListenerBackend, Rc<CoreState>);
 
 enum ListenerBackend {
-    Uring(uring::UringListener),
+    Linux(linux::LinuxListener),
     #[cfg(feature = "sim")]
     Sim(sim::SimListener),
 }
@@ -731,9 +732,9 @@ impl Listener {
     /// Accepts the next connection and returns it with the peer's address.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         match &self.0 {
-            ListenerBackend::Uring(listener) => {
+            ListenerBackend::Linux(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((self.1.stream(StreamBackend::Uring(stream)), peer))
+                Ok((self.1.stream(StreamBackend::Linux(stream)), peer))
             }
             #[cfg(feature = "sim")]
             ListenerBackend::Sim(listener) => {
@@ -764,7 +765,7 @@ struct Socket(StreamBackend);
 
 #[derive(Clone)]
 enum StreamBackend {
-    Uring(uring::UringStream),
+    Linux(linux::LinuxStream),
     #[cfg(feature = "sim")]
     Sim(sim::SimStream),
 }
@@ -776,12 +777,12 @@ impl DetachedStream {
     /// Wraps one end of a socket pair, so that a core of the io_uring backend can serve a thread of its own process.
     #[inline]
     pub fn local(socket: std::os::unix::net::UnixStream) -> DetachedStream {
-        DetachedStream(DetachedBackend::Uring(uring::DetachedUringStream::local(socket)), None)
+        DetachedStream(DetachedBackend::Linux(linux::DetachedLinuxStream::local(socket)), None)
     }
 }
 
 enum DetachedBackend {
-    Uring(uring::DetachedUringStream),
+    Linux(linux::DetachedLinuxStream),
     #[cfg(feature = "sim")]
     Sim(sim::DetachedSimStream),
 }
@@ -901,7 +902,7 @@ impl Stream {
     /// Detaches the connection so that another core can adopt it. Returns `None` if other clones exist.
     pub fn detach(self) -> Option<DetachedStream> {
         let socket = match self.socket.0 {
-            StreamBackend::Uring(stream) => DetachedBackend::Uring(stream.detach()?),
+            StreamBackend::Linux(stream) => DetachedBackend::Linux(stream.detach()?),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
         };
@@ -914,9 +915,9 @@ impl Stream {
 
 impl Socket {
     /// Returns the real socket, or `None` for a simulated socket.
-    fn uring(&self) -> Option<&uring::UringStream> {
+    fn linux(&self) -> Option<&linux::LinuxStream> {
         match &self.0 {
-            StreamBackend::Uring(stream) => Some(stream),
+            StreamBackend::Linux(stream) => Some(stream),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => None,
         }
@@ -941,7 +942,7 @@ impl Socket {
     /// report.
     fn try_write(&self, slices: &[io::IoSlice<'_>]) -> usize {
         match &self.0 {
-            StreamBackend::Uring(stream) => stream.try_write(slices),
+            StreamBackend::Linux(stream) => stream.try_write(slices),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => 0,
         }
@@ -951,7 +952,7 @@ impl Socket {
     /// a long series of such writes cannot starve other tasks.
     async fn yield_now(&self) {
         match &self.0 {
-            StreamBackend::Uring(_) => uring::yield_now().await,
+            StreamBackend::Linux(_) => linux::yield_now().await,
             #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => unreachable!(
                 "a simulated socket yielded after a successful try_write, but try_write accepts no data in \

@@ -39,7 +39,7 @@ impl Unsent {
 
     /// Writes all the bytes to a plaintext socket.
     pub(super) async fn write_to(mut self, socket: &Socket) -> io::Result<()> {
-        while let Some(stream) = socket.uring().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
+        while let Some(stream) = socket.linux().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
             let result;
             (result, self.chunks) = stream.send(self.chunks, false).await;
             match result {
@@ -59,7 +59,7 @@ impl Unsent {
     pub(super) async fn write_first(&mut self, socket: &Socket, own: Bytes) -> io::Result<()> {
         let copy_when_due = async {
             // The simulation has no resident memory to protect.
-            if let Some(stream) = socket.uring().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
+            if let Some(stream) = socket.linux().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
                 let io = stream.io();
                 let copy_at = *self.copy_at.get_or_insert(io.coarse_now() + MAX_SHARED_WAIT);
                 io.sleep(copy_at.since(io.coarse_now())).await;

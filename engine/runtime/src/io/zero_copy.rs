@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::ring::op::MAX_CHUNKS;
+use super::driver::op::MAX_CHUNKS;
 use crate::memory::{Class, Loan, MemoryBudget, SpareMemory};
 use crate::stats::CoreStats;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Instant, uring};
+use engine::io::{Instant, linux};
 use engine::protocol::ApiKey;
 use engine::stats::groups::GroupSample;
 use engine::stats::{CoreStats, Histogram};
@@ -47,7 +47,7 @@ const STAGES: [(&str, HistogramOf); 5] = [
 pub fn start(config: Arc<BrokerConfig>) -> io::Result<()> {
     let lag_memory = config.shared.http_memory.empty_charge();
     let sampler = Sampler { config, readings: VecDeque::new(), lags: Vec::new(), lags_at_ms: 0, lag_memory };
-    uring::spawn_background_thread("history", move || sampler.run())
+    linux::spawn_background_thread("history", move || sampler.run())
 }
 
 /// The counters of a node at one time.
@@ -78,11 +78,11 @@ impl Sampler {
             std::thread::park_timeout(STARTUP_POLL);
         }
         loop {
-            let (cores, now_ms) = (self.config.shared.core_stats(), uring::wall_clock_ms());
+            let (cores, now_ms) = (self.config.shared.core_stats(), linux::wall_clock_ms());
             self.sample_traffic(&cores, now_ms);
             self.sample_lags(&cores, now_ms);
             self.config.shared.http_memory.decay();
-            let until_next_ms = INTERVAL_MS - uring::wall_clock_ms().rem_euclid(INTERVAL_MS);
+            let until_next_ms = INTERVAL_MS - linux::wall_clock_ms().rem_euclid(INTERVAL_MS);
             std::thread::park_timeout(Duration::from_millis(until_next_ms as u64 + 1));
         }
     }
@@ -95,7 +95,7 @@ impl Sampler {
         };
         let apis = |key: ApiKey| cores.iter().map(move |core| core.api(key.code()));
         Reading {
-            at: uring::now(),
+            at: linux::now(),
             cores: core_reports(cores, &shared.cpus, node.shards),
             dirs: dir_reports(cores, &node.data_dirs, &dir_bytes),
             produce_latency: latencies(cores.iter().map(|core| &core.requests.produce)),

@@ -1,7 +1,7 @@
 //! Tests the meaning of Kafka's settings. `server/tests/process/kafka_configs.rs` tests whole files.
 
 use clap::Parser;
-use engine::io::uring::canonical_host_name;
+use engine::io::linux::canonical_host_name;
 use engine::metadata::configs::broker_configs;
 
 use crate::cli::Cli;

@@ -59,7 +59,7 @@ impl Node {
         let host = format!("127.65.{}.1", bug.len());
         write_file(folder, "server.properties", &format!("{PROPERTIES}listeners=SASL_PLAINTEXT://{host}:{port}\n"));
         write_file(folder, "secret", &"5".repeat(64));
-        let cpus = engine::io::uring::inherited_cpus();
+        let cpus = engine::io::linux::inherited_cpus();
         let cores = Vec::from_iter(cpus.iter().cycle().take(shards).map(usize::to_string)).join(",");
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.current_dir(folder.path("")).env("CORELOG_PLANTED_BUG", bug);

@@ -10,7 +10,7 @@ use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{Mutex, PoisonError};
 
-use crate::io::ring::system::page_bytes;
+use crate::io::system::page_bytes;
 
 /// Bytes that the buffer allocator requests from the OS per `mmap` call. Each mapping is split into blocks of equal
 /// size.

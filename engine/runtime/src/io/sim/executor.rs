@@ -25,7 +25,7 @@ use super::{CrashKind, NodeId};
 use crate::io::Instant;
 use crate::io::local::Sender;
 use crate::io::mailbox::AnyInbox;
-use crate::io::ring::system;
+use crate::io::system;
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 

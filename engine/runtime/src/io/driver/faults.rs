@@ -164,7 +164,7 @@ mod tests {
     use std::rc::Rc;
 
     fn sync() -> Op {
-        let file = super::super::system::eventfd().expect("failed to create an eventfd");
+        let file = crate::io::system::eventfd().expect("failed to create an eventfd");
         Op::Sync { file: Rc::new(file), metadata: false }
     }
 
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_durable_write_loses_its_flush() {
-        let file = Rc::new(super::super::system::eventfd().expect("failed to create an eventfd"));
+        let file = Rc::new(crate::io::system::eventfd().expect("failed to create an eventfd"));
         let mut faults = Faults::parse("unflushed:durable-write:2+");
         let flushed = [0; 3].map(|_| {
             let mut op = Op::Write { file: file.clone(), position: 0, bytes: Bytes::new(), durable: true };

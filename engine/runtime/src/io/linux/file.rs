@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::{Core, descriptor};
 use crate::io::buffer::Buffer;
-use crate::io::ring::op::{self, Op};
-use crate::io::ring::system;
+use crate::io::driver::op::{self, Op};
+use crate::io::system;
 use crate::io::{Io, OpenMode};
 
 /// Maximum number of bytes that Linux transfers in one read or write.
@@ -20,13 +20,13 @@ const MAX_IO_BYTES: usize = 0x7fff_f000;
 
 /// An open file; clones share it.
 #[derive(Clone)]
-pub struct UringFile {
+pub struct LinuxFile {
     core: Rc<Core>,
     file: Rc<fs::File>,
 }
 
 /// Opens a file for direct I/O; see [`crate::io::Io::open`].
-pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Result<UringFile> {
+pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Result<LinuxFile> {
     let flags = match mode {
         OpenMode::Read => libc::O_RDONLY,
         OpenMode::ReadWrite => libc::O_RDWR,
@@ -36,7 +36,7 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
     let name = system::path(path)?;
     let (result, _) = core.start(Op::Open { path: name, flags: flags | libc::O_DIRECT }).await;
     let opened = op::opened(result.map_err(|error| explain_open_error(error, path))?);
-    Ok(UringFile { core: core.clone(), file: Rc::new(fs::File::from(opened)) })
+    Ok(LinuxFile { core: core.clone(), file: Rc::new(fs::File::from(opened)) })
 }
 
 /// Returns the length of a regular file that has one name; see [`crate::io::Io::unshared_len`].
@@ -57,7 +57,7 @@ fn explain_open_error(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, message)
 }
 
-impl UringFile {
+impl LinuxFile {
     /// Performs a single read into `buffer`. The read may be short.
     pub(in crate::io) async fn read_once(&self, position: u64, buffer: Buffer) -> (io::Result<usize>, Buffer) {
         assert!(buffer.len() <= MAX_IO_BYTES, "a single read must be smaller than 2 GiB");
@@ -102,7 +102,7 @@ impl UringFile {
         }
     }
 
-    /// Returns true if [`UringFile::truncate`] blocks the core.
+    /// Returns true if [`LinuxFile::truncate`] blocks the core.
     pub(in crate::io) fn truncate_blocks(&self) -> bool {
         !self.core.ring.supports_truncate()
     }
@@ -137,8 +137,8 @@ impl UringFile {
     }
 }
 
-impl std::fmt::Debug for UringFile {
+impl std::fmt::Debug for LinuxFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "UringFile({})", self.file.as_raw_fd())
+        write!(f, "LinuxFile({})", self.file.as_raw_fd())
     }
 }

@@ -18,8 +18,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::{Core, task};
-use crate::io::ring::op::{Descriptor, Op};
-use crate::io::ring::{Operation, system};
+use crate::io::driver::Operation;
+use crate::io::driver::op::{Descriptor, Op};
+use crate::io::system;
 
 /// While only foreground tasks run, one in this many rounds returns to glommio's scheduler and checks the distant
 /// timers. Both read the clock.

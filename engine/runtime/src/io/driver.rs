@@ -15,7 +15,6 @@
 #[cfg(feature = "faults")]
 mod faults;
 pub(super) mod op;
-pub(super) mod system;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +28,7 @@ use std::task::{Context, Poll, Waker};
 use io_uring::types::{CancelBuilder, TimeoutFlags, Timespec};
 use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 
+use super::system;
 use super::zero_copy::PinnedSend;
 use op::{Kind, Op};
 

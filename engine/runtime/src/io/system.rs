@@ -1,5 +1,7 @@
 //! Safe wrappers for system calls that the standard library does not expose.
 
+#![allow(unsafe_code)]
+
 use std::ffi::{CStr, CString};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -15,7 +17,7 @@ fn check(result: i32) -> io::Result<i32> {
 }
 
 /// The monotonic clock in nanoseconds.
-pub(in crate::io) fn monotonic_ns() -> u64 {
+pub(super) fn monotonic_ns() -> u64 {
     crate::costs::Cost::ClockReads.add(1);
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
@@ -25,7 +27,7 @@ pub(in crate::io) fn monotonic_ns() -> u64 {
 }
 
 /// Returns the CPU time used by the current thread, in nanoseconds.
-pub(in crate::io) fn thread_cpu_ns() -> u64 {
+pub(super) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
@@ -37,7 +39,7 @@ pub(in crate::io) fn thread_cpu_ns() -> u64 {
 ///
 /// On the heap, even a small allocation would make the kernel zero 2 MiB that the memory budget does not see. Before
 /// Linux 6.18 the restriction needs the system-wide mode `madvise`; in any other mode the process gets no huge pages.
-pub(in crate::io) fn restrict_huge_pages() {
+pub(super) fn restrict_huge_pages() {
     const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
     // SAFETY: the call takes no pointers. It fails harmlessly on kernels that do not know `flags`.
     let disable =
@@ -65,7 +67,7 @@ pub fn raise_descriptor_limit() -> Option<usize> {
 
 /// Sets the soft limit on locked memory (RLIMIT_MEMLOCK) to `bytes`, or to the hard limit if that is lower. Returns the
 /// effective limit in bytes, or `u64::MAX` if unlimited.
-pub(in crate::io) fn set_locked_memory_limit(bytes: u64) -> u64 {
+pub(super) fn set_locked_memory_limit(bytes: u64) -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is valid for both calls. If either fails, the old limit stays in effect.
     unsafe {
@@ -78,19 +80,19 @@ pub(in crate::io) fn set_locked_memory_limit(bytes: u64) -> u64 {
 }
 
 /// Returns the size of a memory page in bytes.
-pub(in crate::io) fn page_bytes() -> u64 {
+pub(super) fn page_bytes() -> u64 {
     // SAFETY: the call takes no pointers.
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux always reports its page size")
 }
 
 /// Returns the number that the kernel would give to the next new file descriptor.
-pub(in crate::io) fn lowest_free_descriptor() -> io::Result<i32> {
+pub(super) fn lowest_free_descriptor() -> io::Result<i32> {
     eventfd().map(|event| event.as_raw_fd())
 }
 
 /// Releases the buffers that are registered with the io_uring instance `descriptor`. Does nothing if the descriptor is
 /// not an io_uring instance or has no buffers.
-pub(in crate::io) fn unregister_ring_buffers(descriptor: i32) {
+pub(super) fn unregister_ring_buffers(descriptor: i32) {
     const IORING_UNREGISTER_BUFFERS: libc::c_long = 1;
     let (descriptor, unused) = (libc::c_long::from(descriptor), 0 as libc::c_long);
     // SAFETY: the call takes no pointers and frees no memory of the process. No operation uses registered buffers.
@@ -131,13 +133,13 @@ fn soft_limit(resource: libc::__rlimit_resource_t) -> u64 {
 }
 
 /// Lowers the current thread's scheduling priority to nice 10. Failure is ignored.
-pub(in crate::io) fn lower_priority() {
+pub(super) fn lower_priority() {
     // SAFETY: the call takes no pointers. On Linux, id 0 selects only the calling thread.
     let _ = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
 }
 
 /// Random numbers from the kernel.
-pub(in crate::io) fn random() -> [u64; 32] {
+pub(super) fn random() -> [u64; 32] {
     let mut numbers = [0u64; 32];
     loop {
         // SAFETY: the array is valid for its size; requests of up to 256 bytes are filled whole.
@@ -151,13 +153,13 @@ pub(in crate::io) fn random() -> [u64; 32] {
 }
 
 /// Creates an eventfd. It is in blocking mode, so a read through io_uring waits instead of failing.
-pub(in crate::io) fn eventfd() -> io::Result<OwnedFd> {
+pub(super) fn eventfd() -> io::Result<OwnedFd> {
     // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::eventfd(0, libc::EFD_CLOEXEC))?)) }
 }
 
 /// Increments an eventfd, which wakes its reader.
-pub(in crate::io) fn signal(event: BorrowedFd<'_>) {
+pub(super) fn signal(event: BorrowedFd<'_>) {
     signal_raw(event.as_raw_fd());
 }
 
@@ -180,14 +182,14 @@ pub(super) fn cpu_set(cpus: &[usize]) -> libc::cpu_set_t {
 }
 
 /// Restricts the thread with the id `thread` (0 for the current one) to `cpus`. Failure is ignored.
-pub(in crate::io) fn set_affinity(thread: u32, cpus: &[usize]) {
+pub(super) fn set_affinity(thread: u32, cpus: &[usize]) {
     let set = cpu_set(cpus);
     // SAFETY: `set` is valid for the call.
     let _ = unsafe { libc::sched_setaffinity(thread.cast_signed(), size_of_val(&set), &raw const set) };
 }
 
 /// A stream socket for `address`'s family.
-pub(in crate::io) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
+pub(super) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0))?)) }
@@ -195,7 +197,7 @@ pub(in crate::io) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
 
 /// Opens a socket that listens on `port` at every IPv4 and IPv6 address, whatever `net.ipv6.bindv6only` says. Like
 /// the standard library, it sets SO_REUSEADDR.
-pub(in crate::io) fn listen_dual_stack(port: u16) -> io::Result<OwnedFd> {
+pub(super) fn listen_dual_stack(port: u16) -> io::Result<OwnedFd> {
     let socket = stream_socket((std::net::Ipv6Addr::UNSPECIFIED, port).into())?;
     let fd = socket.as_raw_fd();
     for (level, name, value) in [(libc::SOL_SOCKET, libc::SO_REUSEADDR, 1), (libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)]
@@ -248,7 +250,7 @@ pub fn canonical_host_name() -> io::Result<String> {
 }
 
 /// Returns true if the peer has closed its side of the socket, even if received data is still unread.
-pub(in crate::io) fn is_peer_closed(socket: BorrowedFd<'_>) -> bool {
+pub(super) fn is_peer_closed(socket: BorrowedFd<'_>) -> bool {
     let mut state = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: `state` is valid for the call, which does not wait.
     let changed = unsafe { libc::poll(&raw mut state, 1, 0) };
@@ -256,7 +258,7 @@ pub(in crate::io) fn is_peer_closed(socket: BorrowedFd<'_>) -> bool {
 }
 
 /// Sends as much as the socket accepts without blocking. Returns the byte count, or 0 on any error.
-pub(in crate::io) fn try_send(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
+pub(super) fn try_send(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
     // SAFETY: an all-zero `msghdr` is valid: it has no address, data or control data.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len() as _);
@@ -266,7 +268,7 @@ pub(in crate::io) fn try_send(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]
 }
 
 /// Returns the number of bytes waiting in the socket's receive buffer.
-pub(in crate::io) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
+pub(super) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
     let mut bytes: libc::c_int = 0;
     // SAFETY: FIONREAD writes one integer, and `bytes` is valid for that write.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
@@ -277,7 +279,7 @@ pub(in crate::io) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
 ///
 /// # Errors
 /// `InvalidInput` if the path contains a NUL byte.
-pub(in crate::io) fn path(path: &Path) -> io::Result<CString> {
+pub(super) fn path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
@@ -304,7 +306,7 @@ pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
 
 /// Returns true if `file` is also open through another open file description, in any process. The kernel grants a write
 /// lease only if there is none.
-pub(in crate::io) fn is_open_elsewhere(file: &std::fs::File) -> io::Result<bool> {
+pub(super) fn is_open_elsewhere(file: &std::fs::File) -> io::Result<bool> {
     /// From `asm-generic/fcntl.h`. The libc crate does not define it for every target.
     const F_SETSIG: libc::c_int = 10;
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
@@ -319,7 +321,7 @@ pub(in crate::io) fn is_open_elsewhere(file: &std::fs::File) -> io::Result<bool>
 }
 
 /// Schedules SIGALRM to kill the process after `seconds`, even if its threads are blocked.
-pub(in crate::io) fn kill_process_after(seconds: u32) {
+pub(super) fn kill_process_after(seconds: u32) {
     // SAFETY: the call takes no pointers.
     unsafe { libc::alarm(seconds) };
 }
@@ -352,7 +354,7 @@ extern "C" fn on_termination(signal: libc::c_int) {
 
 /// Installs handlers so that SIGTERM, SIGINT and SIGHUP signal the returned eventfd instead of killing the process.
 /// Every call returns the same eventfd. A second SIGINT, half a second or more after the first, kills the process.
-pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
+pub(super) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
     if TERMINATION.load(Ordering::Acquire) < 0 {
         let event = eventfd()?.into_raw_fd();
         if TERMINATION.compare_exchange(-1, event, Ordering::AcqRel, Ordering::Acquire).is_err() {
@@ -437,7 +439,7 @@ pub fn use_builtin_resolvers() {
 
 /// Runs `start` with the termination signals blocked, so that the threads it spawns inherit the mask. This keeps signal
 /// handlers from interrupting system calls on core threads.
-pub(in crate::io) fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
+pub(super) fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     // SAFETY: the sets are valid for the calls; an empty set is a valid starting point.
     let previous = unsafe {
         let mut blocked: libc::sigset_t = std::mem::zeroed();

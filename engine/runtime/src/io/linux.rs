@@ -27,22 +27,22 @@ use std::time::Duration;
 
 use glommio::{Task, TaskQueueHandle};
 
-use super::ring::op::{self, Op};
-use super::ring::{Operation, Ring, system};
-use super::{Class, DirEntry, DiskSpace, Instant, OpenMode};
+use super::driver::op::{self, Op};
+use super::driver::{Operation, Ring};
+use super::{Class, DirEntry, DiskSpace, Instant, OpenMode, system};
 use remote_waker::RemoteWaker;
 use task::CountedTask;
 use timers::Timers;
 
-pub use super::ring::system::{
+pub use super::system::{
     Hangups, canonical_host_name, disk_space, inherited_cpus, max_address_space, permitted_cpus,
     raise_descriptor_limit, use_builtin_resolvers,
 };
 pub(super) use blocking::{resolve, spawn_blocking};
-pub use file::UringFile;
+pub use file::LinuxFile;
 pub(super) use file::unshared_len;
 pub use helper_threads::{set_helper_cpus, spawn_background_thread};
-pub use net::{DetachedUringStream, UringListener, UringStream};
+pub use net::{DetachedLinuxStream, LinuxListener, LinuxStream};
 pub use start::{CoreSpec, StartError, check_io_uring, check_locked_memory, run};
 
 /// Reads the same monotonic clock as [`super::Io::now`], for threads that have no `Io` handle.
@@ -182,9 +182,9 @@ impl Core {
 
 /// A cloneable handle to one core's io_uring backend.
 #[derive(Clone)]
-pub(crate) struct UringIo(Rc<Core>);
+pub(crate) struct LinuxIo(Rc<Core>);
 
-impl UringIo {
+impl LinuxIo {
     /// Returns this core's index; see [`super::Io::core`].
     pub(crate) fn core(&self) -> usize {
         self.0.index
@@ -237,7 +237,7 @@ impl UringIo {
     }
 
     /// Opens a file for direct I/O; see [`super::Io::open`].
-    pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<UringFile> {
+    pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<LinuxFile> {
         file::open(&self.0, path, mode).await
     }
 
@@ -302,17 +302,17 @@ impl UringIo {
     }
 
     /// Opens a listening socket; see [`super::Io::listen`].
-    pub(crate) async fn listen(&self, address: std::net::SocketAddr) -> io::Result<UringListener> {
+    pub(crate) async fn listen(&self, address: std::net::SocketAddr) -> io::Result<LinuxListener> {
         net::listen(self, address).await
     }
 
     /// Opens a TCP connection; see [`super::Io::connect`].
-    pub(crate) async fn connect(&self, address: std::net::SocketAddr) -> io::Result<UringStream> {
+    pub(crate) async fn connect(&self, address: std::net::SocketAddr) -> io::Result<LinuxStream> {
         net::connect(&self.0, address).await
     }
 
     /// Takes over a connection from another core; see [`super::Io::adopt`].
-    pub(crate) fn adopt(&self, stream: DetachedUringStream) -> UringStream {
+    pub(crate) fn adopt(&self, stream: DetachedLinuxStream) -> LinuxStream {
         net::adopt(&self.0, stream)
     }
 

@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::io::ring::system;
+use crate::io::system;
 
 /// A deadline this close to the last clock reading is checked in every round of the event loop.
 const NEAR_DEADLINE_NS: u64 = 10_000_000;

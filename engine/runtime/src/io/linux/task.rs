@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use super::remote_waker::RemoteWaker;
 use super::{Core, TaskGuard};
 use crate::costs::time_poll;
-use crate::io::ring::system::thread_cpu_ns;
+use crate::io::system::thread_cpu_ns;
 use crate::io::{Class, LocalFuture};
 
 thread_local! {

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::OnceLock;
 
-use crate::io::ring::system;
+use crate::io::system;
 
 /// The CPUs of the helper threads. While unset, a thread keeps the CPUs of the thread that started it.
 static HELPER_CPUS: OnceLock<Vec<usize>> = OnceLock::new();

@@ -15,8 +15,9 @@ use super::reactor::run_reactor;
 use super::remote_waker::RemoteWaker;
 use super::task::{self, CountedTask};
 use super::timers::Timers;
-use super::{Core, Queues, RandomNumbers, Tasks, UringIo};
-use crate::io::ring::{Ring, system};
+use super::{Core, LinuxIo, Queues, RandomNumbers, Tasks};
+use crate::io::driver::Ring;
+use crate::io::system;
 use crate::io::{Class, Io, LocalFuture};
 
 /// Bytes of locked memory that each glommio executor allocates for its I/O buffers. The buffers are never used, because
@@ -337,7 +338,7 @@ async fn run_core(setup: CoreThreadArgs, ring: Ring, main: CoreMain) {
     let foreground = core.queues.of(Class::Foreground);
     let just_made = "cannot spawn a task on a newly created task queue";
     task::bind_thread(&core);
-    let (main, main_core) = (main(Io::from(UringIo(core.clone()))), core.clone());
+    let (main, main_core) = (main(Io::from(LinuxIo(core.clone()))), core.clone());
     let main_task = async move {
         main.await;
         cancel_tasks(&main_core).await;

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::task::Waker;
 
-use crate::io::ring::system;
+use crate::io::system;
 
 /// The queue through which other cores wake one core's tasks.
 pub(super) struct RemoteWaker {

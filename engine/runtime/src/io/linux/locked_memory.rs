@@ -11,7 +11,7 @@ use std::io;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use super::start::{CoreSpec, StartError};
-use crate::io::ring::system;
+use crate::io::system;
 
 /// Submission queue size of the rings that a glommio executor creates. They carry no I/O, and at this size each of
 /// their queues fits into one page.

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Core, UringIo, descriptor};
-use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, PeerAddress};
-use crate::io::ring::system;
+use super::{Core, LinuxIo, descriptor};
+use crate::io::driver::op::{self, Address, MAX_CHUNKS, Op, PeerAddress};
+use crate::io::system;
 use crate::io::zero_copy::PinnedSend;
 
 /// Number of times that binding a port in use is retried, `BIND_PAUSE` apart.
@@ -19,7 +19,7 @@ const BIND_TRIES: u32 = 150;
 const BIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// A listening socket.
-pub struct UringListener {
+pub struct LinuxListener {
     core: Rc<Core>,
     socket: Rc<TcpListener>,
     address: SocketAddr,
@@ -30,7 +30,7 @@ pub struct UringListener {
 /// Retries for 3 s if the port is in use, because a previous broker process can hold it briefly after exiting: its
 /// pending accepts keep the port bound until the kernel has torn down its io_uring instances.
 #[allow(clippy::disallowed_methods, reason = "this is where Io opens sockets")]
-pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<UringListener> {
+pub(super) async fn listen(io: &LinuxIo, address: SocketAddr) -> io::Result<LinuxListener> {
     let mut socket = bind(address);
     for tries in 0..BIND_TRIES {
         if !socket.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
@@ -47,7 +47,7 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
     }
     let socket = socket?;
     let address = socket.local_addr()?;
-    Ok(UringListener { core: io.0.clone(), socket: Rc::new(socket), address })
+    Ok(LinuxListener { core: io.0.clone(), socket: Rc::new(socket), address })
 }
 
 /// The address `[::]` stands for IPv4 as well, and for IPv4 alone if the kernel has no IPv6.
@@ -65,23 +65,23 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Opens a TCP connection; see [`crate::io::Io::connect`].
-pub(super) async fn connect(core: &Rc<Core>, address: SocketAddr) -> io::Result<UringStream> {
+pub(super) async fn connect(core: &Rc<Core>, address: SocketAddr) -> io::Result<LinuxStream> {
     let socket = Rc::new(TcpStream::from(system::stream_socket(address)?));
     let (result, op) = core.start(Op::Connect { socket: descriptor(&socket), address: Address::new(address) }).await;
     drop(op);
     result?;
     socket.set_nodelay(true)?;
-    Ok(UringStream { core: core.clone(), socket })
+    Ok(LinuxStream { core: core.clone(), socket })
 }
 
 /// Takes over a connection from another core; see [`crate::io::Io::adopt`].
-pub(super) fn adopt(core: &Rc<Core>, stream: DetachedUringStream) -> UringStream {
-    UringStream { core: core.clone(), socket: Rc::new(stream.0) }
+pub(super) fn adopt(core: &Rc<Core>, stream: DetachedLinuxStream) -> LinuxStream {
+    LinuxStream { core: core.clone(), socket: Rc::new(stream.0) }
 }
 
-impl UringListener {
+impl LinuxListener {
     /// Accepts the next connection; see [`crate::io::Listener::accept`].
-    pub(crate) async fn accept(&self) -> io::Result<(UringStream, SocketAddr)> {
+    pub(crate) async fn accept(&self) -> io::Result<(LinuxStream, SocketAddr)> {
         let op = Op::Accept { socket: descriptor(&self.socket), peer: PeerAddress::new() };
         let (result, Op::Accept { peer, .. }) = self.core.start(op).await else {
             unreachable!("io_uring completed an accept as a different kind of operation");
@@ -92,7 +92,7 @@ impl UringListener {
         // A dual-stack socket reports an IPv4 peer as `::ffff:a.b.c.d`.
         let mut peer = peer.address();
         peer.set_ip(peer.ip().to_canonical());
-        Ok((UringStream { core: self.core.clone(), socket: Rc::new(socket) }, peer))
+        Ok((LinuxStream { core: self.core.clone(), socket: Rc::new(socket) }, peer))
     }
 
     /// Returns the bound address; see [`crate::io::Listener::local_address`].
@@ -103,24 +103,24 @@ impl UringListener {
 
 /// A connection; clones share it.
 #[derive(Clone)]
-pub struct UringStream {
+pub struct LinuxStream {
     core: Rc<Core>,
     socket: Rc<TcpStream>,
 }
 
 /// A connection that is being moved from one core to another.
-pub struct DetachedUringStream(TcpStream);
+pub struct DetachedLinuxStream(TcpStream);
 
-impl DetachedUringStream {
+impl DetachedLinuxStream {
     /// Wraps a Unix stream socket. An adopted stream uses only system calls that work on every stream socket.
-    pub(in crate::io) fn local(socket: UnixStream) -> DetachedUringStream {
-        DetachedUringStream(OwnedFd::from(socket).into())
+    pub(in crate::io) fn local(socket: UnixStream) -> DetachedLinuxStream {
+        DetachedLinuxStream(OwnedFd::from(socket).into())
     }
 }
 
-impl UringStream {
-    pub(in crate::io) fn io(&self) -> UringIo {
-        UringIo(self.core.clone())
+impl LinuxStream {
+    pub(in crate::io) fn io(&self) -> LinuxIo {
+        LinuxIo(self.core.clone())
     }
 
     /// Reads up to `max` bytes into the spare capacity of `buffer`.
@@ -180,7 +180,7 @@ impl UringStream {
     ///
     /// Returns `None` if a clone or an unfinished io_uring operation still uses the socket. That includes an operation
     /// whose future was dropped.
-    pub(crate) fn detach(self) -> Option<DetachedUringStream> {
-        Rc::try_unwrap(self.socket).ok().map(DetachedUringStream)
+    pub(crate) fn detach(self) -> Option<DetachedLinuxStream> {
+        Rc::try_unwrap(self.socket).ok().map(DetachedLinuxStream)
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use engine_runtime::io::buffer::{BLOCK, Buffer};
-use engine_runtime::io::linux::{self, CoreSpec};
+use engine_runtime::io::linux::{self, CoreSpec, IoOptions};
 use engine_runtime::io::local::{Notify, Sender, oneshot};
 use engine_runtime::io::{Class, File, Io, OpenMode};
 use engine_storage::log::PartitionId;
@@ -138,13 +138,14 @@ fn measure(settings: &Settings, layout: Layout, partitions: usize) -> Result<Out
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let result = Arc::new(Mutex::new(None));
     let (slot, settings, data) = (result.clone(), settings.clone(), dir.clone());
-    let started = linux::run(vec![CoreSpec::new("journal-bench", None, Duration::ZERO)], move |io| {
-        let (slot, settings, data) = (slot.clone(), settings.clone(), data.clone());
-        async move {
-            let outcome = on_core(&io, &settings, &data, layout, partitions).await;
-            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
-        }
-    });
+    let started =
+        linux::run(IoOptions::default(), vec![CoreSpec::new("journal-bench", None, Duration::ZERO)], move |io| {
+            let (slot, settings, data) = (slot.clone(), settings.clone(), data.clone());
+            async move {
+                let outcome = on_core(&io, &settings, &data, layout, partitions).await;
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+            }
+        });
     std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
     started?;
     let outcome = result.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -2,7 +2,7 @@
 //!
 //! This crate is the only one that reaches the operating system on a core. It must not know logs, metadata or groups.
 //!
-//! Start from [`io::Io`], which provides disks, sockets, time and randomness, from io_uring or from the simulator. Then
+//! Start from [`io::Io`], which provides disks, sockets, time and randomness, from Linux or from the simulator. Then
 //! read [`memory::MemoryBudget`], and [`link::field::Field`] for the encoding of messages between nodes.
 
 /// Evaluates to true if the named planted bug is enabled. A planted bug is a deliberate defect that is switched on to

@@ -515,6 +515,8 @@ pub struct CoreStats {
     pub busy_ns: Counter,
     /// The highest [`crate::io::Io::take_longest_run`] of about the last minute, in nanoseconds.
     pub longest_run_ns: Gauge,
+    /// 1 if the core runs without io_uring, otherwise 0. It is only for reports; see [`CoreStats::io_backend`].
+    pub(crate) uses_epoll: Gauge,
     /// The share of the core's work that crosses to other cores.
     pub routing: RoutingStats,
     /// The broker's directories.
@@ -569,6 +571,7 @@ impl Default for CoreStats {
             heartbeat_ns: Counter::default(),
             busy_ns: Counter::default(),
             longest_run_ns: Gauge::default(),
+            uses_epoll: Gauge::default(),
             routing: RoutingStats::default(),
             dirs: DirStats::default(),
             is_unready: Gauge::default(),
@@ -595,6 +598,11 @@ impl Default for CoreStats {
 }
 
 impl CoreStats {
+    /// Returns the name of the kernel interface that the core uses: `io_uring` or `epoll`.
+    pub fn io_backend(&self) -> &'static str {
+        if self.uses_epoll.get() == 0 { "io_uring" } else { "epoll" }
+    }
+
     /// Returns the counters for API `key`. Out-of-range keys share the last entry.
     #[inline]
     pub fn api(&self, key: i16) -> &ApiStats {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine_runtime::io::buffer::{BLOCK, Buffer};
-use engine_runtime::io::linux::{self, CoreSpec};
+use engine_runtime::io::linux::{self, CoreSpec, DirectIo, IoBackend, IoOptions};
 use engine_runtime::io::local::oneshot;
 use engine_runtime::io::mailbox::{Mailbox, mailboxes};
 use engine_runtime::io::sim::{self, Faults};
@@ -62,7 +62,19 @@ macro_rules! cases {
         const CASES: &[Case] = &[$(Case { name: stringify!($name), body: |io, world| Box::pin($name(io, world)) }),*];
 
         mod on_uring {
-            $(#[test] fn $name() { super::on_uring(stringify!($name)); })*
+            $(#[test] fn $name() { super::on_linux(stringify!($name), super::URING); })*
+        }
+
+        mod on_epoll {
+            $(#[test] fn $name() { super::on_linux(stringify!($name), super::EPOLL); })*
+        }
+
+        mod on_uring_buffered {
+            $(#[test] fn $name() { super::on_linux(stringify!($name), super::URING_BUFFERED); })*
+        }
+
+        mod on_epoll_buffered {
+            $(#[test] fn $name() { super::on_linux(stringify!($name), super::EPOLL_BUFFERED); })*
         }
 
         mod on_sim {
@@ -87,6 +99,7 @@ cases! {
     dropped_sleep_is_cancelled,
     a_yield_lets_others_run,
     wake_ups_cross_classes_without_io,
+    busy_classes_all_make_progress,
     idle_connections_do_not_block_file_io,
     a_stream_echoes_large_writes_through_small_reads,
     a_stream_is_written_in_many_chunks,
@@ -101,14 +114,34 @@ cases! {
     messages_arrive_in_order_both_ways,
     a_message_wakes_a_sleeping_core,
     a_connection_moves_between_cores,
+    a_reused_descriptor_number_gets_its_events,
+    concurrent_flushes_all_complete,
     tasks_left_behind_are_dropped,
     many_small_operations_with_pauses,
 }
 
+type Variant = (IoBackend, DirectIo);
+const URING: Variant = (IoBackend::Uring, DirectIo::Auto);
+const EPOLL: Variant = (IoBackend::Epoll, DirectIo::Auto);
+const URING_BUFFERED: Variant = (IoBackend::Uring, DirectIo::Off);
+const EPOLL_BUFFERED: Variant = (IoBackend::Epoll, DirectIo::Off);
+
+/// Returns the options of a variant, or `None` if the test must be skipped because io_uring is not available.
+fn options_of((backend, direct_io): Variant) -> Option<IoOptions> {
+    let options = IoOptions { backend: Some(backend), direct_io, ..IoOptions::default() };
+    (backend == IoBackend::Epoll || linux::has_uring_or_skip()).then_some(options)
+}
+
 /// Runs the named case on the production backend, in a directory of its own on a real disk.
-fn on_uring(name: &str) {
+fn on_linux(name: &str, variant: Variant) {
+    let Some(options) = options_of(variant) else { return };
     let case = CASES.iter().find(|case| case.name == name).expect("a case of that name");
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!(
+        "{name}-{:?}-{:?}-{}",
+        variant.0,
+        variant.1,
+        std::process::id()
+    ));
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
     let world = World::new(dir.clone());
@@ -120,7 +153,7 @@ fn on_uring(name: &str) {
         ..CoreSpec::new(format!("core-{core}"), None, Duration::ZERO)
     };
     let body = case.body;
-    linux::run((0..CORES).map(small).collect(), move |io| body(io, world.clone())).unwrap();
+    linux::run(options, (0..CORES).map(small).collect(), move |io| body(io, world.clone())).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
@@ -477,7 +510,8 @@ async fn zero_copy_sends_arrive_in_order_and_release_their_memory(io: Io, _: Arc
     }
     wait_for_notifications(&io, &budget).await;
     let stats = &io.stats().zero_copy;
-    assert!(stats.sent_bytes.get() > 0 || stats.fallbacks.get() >= 4, "{stats:?}");
+    let is_supported = io.stats().io_backend() == "io_uring";
+    assert!(!is_supported || stats.sent_bytes.get() > 0 || stats.fallbacks.get() >= 4, "{stats:?}");
 }
 
 async fn a_dropped_zero_copy_send_keeps_its_buffer(io: Io, _: Arc<World>) {
@@ -754,6 +788,10 @@ async fn wake_ups_cross_classes_without_io(io: Io, _: Arc<World>) {
 
 #[test]
 fn an_idle_core_sleeps_until_any_thread_wakes_it() {
+    [URING, EPOLL].into_iter().filter_map(options_of).for_each(wake_idle_core);
+}
+
+fn wake_idle_core(options: IoOptions) {
     let main = |io: Io| async move {
         // A task that ends while it is runnable must not keep the core awake.
         let wakes_itself = std::future::poll_fn(|cx| {
@@ -779,8 +817,66 @@ fn an_idle_core_sleeps_until_any_thread_wakes_it() {
         }
     };
     let (done, ended) = std::sync::mpsc::channel();
-    std::thread::spawn(move || done.send(linux::run(vec![CoreSpec::new("idle", None, Duration::ZERO)], main).is_ok()));
+    std::thread::spawn(move || {
+        done.send(linux::run(options, vec![CoreSpec::new("idle", None, Duration::ZERO)], main).is_ok())
+    });
     assert_eq!(ended.recv_timeout(Duration::from_secs(120)), Ok(true));
+}
+
+async fn busy_classes_all_make_progress(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    let turns = Rc::new([const { Cell::new(0) }; 3]);
+    let is_done = |turns: &[Cell<u32>; 3]| turns.iter().all(|turns| turns.get() >= 200);
+    for (index, class) in [Class::Foreground, Class::CatchUp, Class::Maintenance].into_iter().enumerate() {
+        let worker = io.clone();
+        let turns = turns.clone();
+        io.spawn(class, async move {
+            while !is_done(&turns) {
+                turns[index].update(|turns| turns + 1);
+                worker.yield_now().await;
+            }
+        });
+    }
+    let deadline = io.now() + Duration::from_secs(60);
+    while !is_done(&turns) {
+        assert!(io.now() < deadline, "a class is starved: {turns:?}");
+        io.sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Each round closes its sockets while they are watched, so the next round gets the same descriptor numbers.
+async fn a_reused_descriptor_number_gets_its_events(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    for _ in 0..200 {
+        let (server, client) = pair(&io).await;
+        let late_write = async {
+            io.sleep(Duration::from_micros(100)).await;
+            client.write(vec![Bytes::from_static(b"late")]).await.unwrap();
+            io.sleep(Duration::from_secs(30)).await;
+            panic!("the read was never woken")
+        };
+        assert_eq!(futures_lite::future::or(read_exactly(&server, 4, 4), late_write).await, b"late");
+    }
+}
+
+async fn concurrent_flushes_all_complete(io: Io, world: Arc<World>) {
+    on_core_0!(io);
+    let first = create_file(&io, &world, "file").await;
+    let second = io.open(&world.dir.join("file"), OpenMode::ReadWrite).await.unwrap();
+    start_and_drop(&io, async { first.sync().await.unwrap() }).await;
+    let mut waits = Vec::new();
+    for (number, file) in (0..40).zip([&first, &second].into_iter().cycle().cloned()) {
+        let (sender, receiver) = oneshot();
+        io.spawn(Class::Background, async move {
+            file.write_durable_at(number * BLOCK as u64, pattern(number, 1)).await.unwrap();
+            sender.send(file.sync().await.is_ok());
+        });
+        waits.push(receiver);
+    }
+    for (number, wait) in (0..).zip(waits) {
+        assert_eq!(wait.await, Some(true));
+        assert_eq!(first.read_at(number * BLOCK as u64, BLOCK).await.unwrap()[..], pattern(number, 1)[..]);
+    }
 }
 
 /// Detects lost wake-ups by awaiting small operations one at a time, with random pauses.

@@ -58,7 +58,10 @@ struct FlushFailed(io::Error);
 /// Wraps `error` so that it is classified as a failed flush, which means that the preceding writes must be considered
 /// lost. This applies to every error code, even one such as ENOSPC that is otherwise retried.
 pub(crate) fn flush_error(error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), FlushFailed(error))
+    match DiskFault::classify(&error) {
+        DiskFault::Flush => error,
+        _ => io::Error::new(error.kind(), FlushFailed(error)),
+    }
 }
 
 /// Wraps the error of a combined write and flush (RWF_DSYNC) so that it is classified as a failed flush.

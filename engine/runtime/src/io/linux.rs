@@ -1,18 +1,25 @@
-//! The production I/O backend: a glommio executor per core, plus a separate io_uring for all I/O.
+//! The production I/O backend: one thread per core, each with an executor and an I/O driver.
 //!
-//! glommio only schedules tasks, using queues with CPU shares. Files, sockets, timers and cross-core wake-ups go
-//! through `super::ring`. The reactor task submits operations to the ring and reaps their completions.
+//! The executor only schedules tasks, using queues with CPU shares. Files, sockets, timers and cross-core wake-ups go
+//! through the driver. The reactor task starts the driver's operations and collects their completions.
 //!
-//! Invariant: the reactor keeps running while any task is runnable. Otherwise the core sleeps in its ring until a
+//! With [`IoBackend::Uring`], the executor is glommio and the driver has an io_uring. [`IoBackend::Epoll`] replaces
+//! these two parts, and shares all others.
+//!
+//! Invariant: the reactor keeps running while any task is runnable. Otherwise the core sleeps in its driver until a
 //! completion, a timer or another core wakes it.
 
 mod blocking;
+mod buffered;
+mod executor;
 mod file;
 mod helper_threads;
 mod locked_memory;
 mod net;
+mod options;
 mod reactor;
 mod remote_waker;
+mod scheduler;
 mod start;
 mod task;
 mod timers;
@@ -25,11 +32,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use glommio::{Task, TaskQueueHandle};
-
 use super::driver::op::{self, Op};
-use super::driver::{Operation, Ring};
+use super::driver::{Driver, Operation};
 use super::{Class, DirEntry, DiskSpace, Instant, OpenMode, system};
+use executor::{Executor, TaskHandle};
 use remote_waker::RemoteWaker;
 use task::CountedTask;
 use timers::Timers;
@@ -39,10 +45,12 @@ pub use super::system::{
     raise_descriptor_limit, use_builtin_resolvers,
 };
 pub(super) use blocking::{resolve, spawn_blocking};
+pub(super) use executor::yield_now;
 pub use file::LinuxFile;
 pub(super) use file::unshared_len;
 pub use helper_threads::{set_helper_cpus, spawn_background_thread};
 pub use net::{DetachedLinuxStream, LinuxListener, LinuxStream};
+pub use options::{DirectIo, IoBackend, IoOptions};
 pub use start::{CoreSpec, StartError, check_io_uring, check_locked_memory, run};
 
 /// Reads the same monotonic clock as [`super::Io::now`], for threads that have no `Io` handle.
@@ -60,12 +68,29 @@ pub fn wall_clock_ms() -> i64 {
     }
 }
 
+/// Returns true if this process may use io_uring. Otherwise prints that the current test skips the part that needs it.
+///
+/// # Panics
+/// If io_uring is not available and `REQUIRE_IO_URING` is set, as it is in CI.
+#[cfg(feature = "sim")]
+pub fn has_uring_or_skip() -> bool {
+    use std::io::Write;
+    let Err(error) = check_io_uring().and_then(|()| check_locked_memory(2)) else { return true };
+    assert!(std::env::var_os("REQUIRE_IO_URING").is_none(), "REQUIRE_IO_URING is set, but {error}");
+    let thread = std::thread::current();
+    // The test harness would capture the output of `eprintln`.
+    let _ = writeln!(io::stderr(), "SKIPPED: {} needs io_uring, which is not available", thread.name().unwrap_or("?"));
+    false
+}
+
 /// The runtime state shared by all tasks on one core.
 struct Core {
     index: usize,
-    ring: Ring,
+    driver: Driver,
+    direct_io: DirectIo,
+    inodes: buffered::Inodes,
     remote_waker: Arc<RemoteWaker>,
-    queues: Queues,
+    executor: Executor,
     timers: Timers,
     /// How long the reactor busy-polls for events before it sleeps.
     spin: Duration,
@@ -76,27 +101,6 @@ struct Core {
     stopping: Cell<bool>,
     /// Set once all of the core's tasks have been dropped.
     ended: Cell<bool>,
-}
-
-/// The glommio task queues of one core, one for each kind of work. Each queue has its own share of CPU time.
-struct Queues {
-    foreground: TaskQueueHandle,
-    replication: TaskQueueHandle,
-    catch_up: TaskQueueHandle,
-    background: TaskQueueHandle,
-    maintenance: TaskQueueHandle,
-}
-
-impl Queues {
-    fn of(&self, class: Class) -> TaskQueueHandle {
-        match class {
-            Class::Foreground => self.foreground,
-            Class::Replication => self.replication,
-            Class::CatchUp => self.catch_up,
-            Class::Background => self.background,
-            Class::Maintenance => self.maintenance,
-        }
-    }
 }
 
 /// Random numbers fetched from the kernel in blocks.
@@ -112,13 +116,13 @@ impl RandomNumbers {
     }
 }
 
-/// Tracks unfinished tasks so that they can be dropped at shutdown. glommio would leak them, along with their files and
-/// locks.
+/// Tracks unfinished tasks so that they can be dropped at shutdown. The executor would leak them, along with their
+/// files and locks.
 #[derive(Default)]
 struct Tasks {
     /// The handles of the core's unfinished tasks. An entry is `None` while its task is being spawned and after the
     /// task has finished.
-    slots: RefCell<Vec<Option<Task<()>>>>,
+    slots: RefCell<Vec<Option<TaskHandle>>>,
     free: RefCell<Vec<usize>>,
     /// Number of task futures that have not been dropped yet.
     alive: Cell<usize>,
@@ -160,10 +164,10 @@ impl Drop for TaskGuard {
 }
 
 impl Core {
-    /// Queues `op` on this core's io_uring and returns a future for its result. The next iteration of the I/O event
-    /// loop submits it to the kernel.
+    /// Queues `op` in this core's driver and returns a future for its result. The operation starts with the next
+    /// iteration of the I/O event loop at the latest.
     fn start(&self, op: Op) -> Operation {
-        self.ring.start(op)
+        self.driver.start(op)
     }
 
     fn spawn(self: &Rc<Core>, class: Class, future: super::LocalFuture<'static, ()>) {
@@ -174,13 +178,12 @@ impl Core {
         self.tasks.alive.set(self.tasks.alive.get() + 1);
         let alive = TaskGuard { core: self.clone(), slot };
         let task = CountedTask::new(self, class, future, Some(alive));
-        let task = glommio::spawn_local_into(task, self.queues.of(class))
-            .expect("task queues must exist as long as their core");
+        let task = self.executor.spawn(class, task);
         self.tasks.slots.borrow_mut()[slot] = Some(task);
     }
 }
 
-/// A cloneable handle to one core's io_uring backend.
+/// A cloneable handle to one core's production backend.
 #[derive(Clone)]
 pub(crate) struct LinuxIo(Rc<Core>);
 
@@ -231,12 +234,12 @@ impl LinuxIo {
         let event = system::catch_termination().expect("`run` must have installed the signal handlers");
         let event = Rc::new(event);
         while self.0.start(Op::Readable { event: event.clone() }).await.0.is_err() {
-            // Either the kernel is out of memory, or the ring is closing and this task is about to be dropped.
+            // Either the kernel is out of memory, or the driver is closing and this task is about to be dropped.
             self.sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Opens a file for direct I/O; see [`super::Io::open`].
+    /// Opens a file; see [`super::Io::open`].
     pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<LinuxFile> {
         file::open(&self.0, path, mode).await
     }
@@ -283,6 +286,11 @@ impl LinuxIo {
         Duration::from_nanos(system::thread_cpu_ns().saturating_sub(self.0.polling_ns.get()))
     }
 
+    /// Returns true if sockets can send without a copy.
+    pub(crate) fn supports_zero_copy(&self) -> bool {
+        self.0.driver.supports_zero_copy()
+    }
+
     /// Implements [`super::Io::take_longest_run`].
     pub(crate) fn take_longest_run(&self) -> Duration {
         self.0.timers.take_longest_run()
@@ -321,12 +329,7 @@ impl LinuxIo {
     }
 }
 
-/// Yields to other runnable tasks; see [`super::Io::yield_now`].
-pub(super) async fn yield_now() {
-    glommio::executor().yield_task_queue_now().await;
-}
-
-/// Returns a type-erased clone of `file`. An io_uring operation holds it to keep the file descriptor open.
+/// Returns a type-erased clone of `file`. An operation holds it to keep the file descriptor open.
 fn descriptor<F: AsRawFd + 'static>(file: &Rc<F>) -> op::Descriptor {
     file.clone()
 }

@@ -158,6 +158,26 @@ pub(super) fn eventfd() -> io::Result<OwnedFd> {
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::eventfd(0, libc::EFD_CLOEXEC))?)) }
 }
 
+/// Creates a timerfd on the monotonic clock.
+pub(super) fn timerfd() -> io::Result<OwnedFd> {
+    // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
+    unsafe { Ok(OwnedFd::from_raw_fd(check(libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_CLOEXEC))?)) }
+}
+
+/// Makes the timerfd `timer` readable at monotonic time `deadline_ns`, and not before.
+pub(super) fn set_timer(timer: BorrowedFd<'_>, deadline_ns: u64) {
+    // A time of zero would stop the timer.
+    let deadline_ns = deadline_ns.max(1);
+    let it_value =
+        libc::timespec { tv_sec: (deadline_ns / 1_000_000_000) as _, tv_nsec: (deadline_ns % 1_000_000_000) as _ };
+    let time = libc::itimerspec { it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
+    // SAFETY: `time` is valid for the call, and the previous setting is not requested.
+    let result = unsafe {
+        libc::timerfd_settime(timer.as_raw_fd(), libc::TFD_TIMER_ABSTIME, &raw const time, std::ptr::null_mut())
+    };
+    assert_eq!(result, 0, "timerfd_settime failed: {}", io::Error::last_os_error());
+}
+
 /// Increments an eventfd, which wakes its reader.
 pub(super) fn signal(event: BorrowedFd<'_>) {
     signal_raw(event.as_raw_fd());
@@ -283,6 +303,9 @@ pub(super) fn path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
+/// The assumed size and free space of a filesystem that reports no size, such as ramfs. It would otherwise look full.
+const UNREPORTED_DISK_BYTES: u64 = 1 << 40;
+
 /// Returns the size and free space of the filesystem that contains the path `at`.
 ///
 /// # Errors
@@ -295,10 +318,11 @@ pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
         check(libc::statvfs(name.as_ptr(), &raw mut stat))?;
         stat
     };
+    let bytes = |blocks| if stat.f_blocks == 0 { UNREPORTED_DISK_BYTES } else { blocks * stat.f_frsize };
     Ok(DiskSpace {
         id: stat.f_fsid,
-        bytes: stat.f_blocks * stat.f_frsize,
-        bytes_available: stat.f_bavail * stat.f_frsize,
+        bytes: bytes(stat.f_blocks),
+        bytes_available: bytes(stat.f_bavail),
         // A filesystem without an inode limit reports zero inodes.
         files_available: if stat.f_files == 0 { u64::MAX } else { stat.f_favail },
     })

@@ -1,7 +1,7 @@
-//! Fault injection in the io_uring backend, for whole-process tests. Built only with the `faults` feature.
+//! Fault injection in the driver, for whole-process tests. Built only with the `faults` feature.
 //!
 //! `CORELOG_FAULT` holds comma-separated rules of the form `<fault>:<operation>:<n>[+]`:
-//! - The fault is `eio`, `ecanceled`, `short` (halves the result), `delay` (by one second) or `unflushed`.
+//! - The fault is `eio`, `enospc`, `ecanceled`, `short` (halves the result), `delay` (by one second) or `unflushed`.
 //! - The operation is `write`, `durable-write`, `sync` or `read`.
 //! - `n` selects the n-th completion of that operation on each core, counting from 1. `+` also selects all later ones.
 //!
@@ -76,7 +76,7 @@ impl Faults {
         }
     }
 
-    /// Applies the fault injection rules to a completed io_uring operation. Returns whether to report its real result,
+    /// Applies the fault injection rules to a completed operation. Returns whether to report its real result,
     /// report an altered one, or delay it.
     pub(super) fn on_complete(&mut self, op: &Op, result: i32) -> FaultAction {
         let mut action = FaultAction::Report(result);
@@ -135,6 +135,7 @@ fn parse(rule: &str) -> Option<Rule> {
     let mut parts = rule.split(':');
     let fault = match parts.next()? {
         "eio" => Fault::Error(libc::EIO),
+        "enospc" => Fault::Error(libc::ENOSPC),
         "ecanceled" => Fault::Error(libc::ECANCELED),
         "short" => Fault::Short,
         "delay" => Fault::Delay,

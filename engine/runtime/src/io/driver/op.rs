@@ -1,6 +1,8 @@
-//! io_uring operations, each of which owns the memory that the kernel accesses for it.
+//! I/O operations, each of which owns the memory that the kernel accesses for it.
 //!
-//! Invariant: a submission entry points only to heap memory owned by its [`Op`], so the `Op` itself may be moved.
+//! Invariant: a submission entry or a blocking call points only to heap memory owned by its [`Op`], so the `Op` itself may be moved.
+
+mod syscalls;
 
 use std::ffi::CString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
@@ -11,14 +13,16 @@ use bytes::{Bytes, BytesMut};
 use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{opcode, squeue};
 
-use super::target;
 use crate::io::buffer::Buffer;
 use crate::io::zero_copy::PinnedSend;
+pub(super) use syscalls::BlockingCall;
 
 /// `IORING_SEND_ZC_REPORT_USAGE`: the notification reports whether the kernel copied the data.
 const REPORT_USAGE: u16 = 1 << 3;
 /// MSG_WAITALL makes the kernel continue after a partial send instead of completing early.
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
+const FILE_MODE: libc::mode_t = 0o600;
+const DIR_MODE: libc::mode_t = 0o700;
 
 /// A shared file, socket or eventfd descriptor. Operations hold a clone to keep it open.
 pub(in crate::io) type Descriptor = Rc<dyn AsRawFd>;
@@ -39,7 +43,7 @@ pub(super) enum Kind {
     Receive,
 }
 
-/// An io_uring operation, together with the buffers and descriptors that it uses.
+/// An I/O operation, together with the buffers and descriptors that it uses.
 pub(in crate::io) enum Op {
     /// Reads up to `buffer.len()` bytes from a file.
     Read {
@@ -64,11 +68,15 @@ pub(in crate::io) enum Op {
         position: u64,
         len: u64,
     },
-    /// Sets a file's length. Older kernels cannot do this through io_uring, so check [`super::Ring::supports_truncate`]
-    /// first.
+    /// Sets a file's length. Older kernels cannot do this through io_uring, so check
+    /// [`super::Driver::supports_truncate`] first.
     Truncate {
         file: Descriptor,
         len: u64,
+    },
+    /// Removes the clean pages of a file from the page cache.
+    DropCache {
+        file: Descriptor,
     },
     /// Opens a file. The result is the new descriptor.
     Open {
@@ -107,7 +115,7 @@ pub(in crate::io) enum Op {
         message: Option<Box<Message>>,
         flags: i32,
     },
-    /// Sends without a copy. The ring holds `send` beyond the result, until the kernel's notification.
+    /// Sends without a copy. The driver holds `send` beyond the result, until the kernel's notification.
     SendZeroCopy {
         socket: Descriptor,
         send: Rc<PinnedSend>,
@@ -279,10 +287,11 @@ impl Op {
                 opcode::Fallocate::new(target(&**file), *len).offset(*position).build()
             }
             Op::Truncate { file, len } => opcode::Ftruncate::new(target(&**file), *len).build(),
+            Op::DropCache { file } => opcode::Fadvise::new(target(&**file), 0, libc::POSIX_FADV_DONTNEED).build(),
             Op::Open { path, flags } => {
-                opcode::OpenAt::new(cwd, path.as_ptr()).flags(*flags | libc::O_CLOEXEC).mode(0o600).build()
+                opcode::OpenAt::new(cwd, path.as_ptr()).flags(*flags | libc::O_CLOEXEC).mode(FILE_MODE).build()
             }
-            Op::MakeDir { path } => opcode::MkDirAt::new(cwd, path.as_ptr()).mode(0o700).build(),
+            Op::MakeDir { path } => opcode::MkDirAt::new(cwd, path.as_ptr()).mode(DIR_MODE).build(),
             Op::Rename { from, to } => opcode::RenameAt::new(cwd, from.as_ptr(), cwd, to.as_ptr()).build(),
             Op::Remove { path, dir } => {
                 let flags = if *dir { libc::AT_REMOVEDIR } else { 0 };
@@ -314,6 +323,11 @@ impl Op {
             Op::Readable { event } => opcode::PollAdd::new(target(&**event), libc::POLLIN as u32).build(),
         }
     }
+}
+
+/// Returns the file descriptor as the type that io_uring submissions use.
+fn target(file: &dyn AsRawFd) -> Fd {
+    Fd(file.as_raw_fd())
 }
 
 /// Builds the submission entry for a send.

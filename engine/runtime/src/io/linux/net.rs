@@ -1,8 +1,8 @@
-//! TCP listeners and streams of the io_uring backend. Nagle's algorithm is disabled.
+//! TCP listeners and streams of the production backend. Nagle's algorithm is disabled.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl LinuxListener {
     pub(crate) async fn accept(&self) -> io::Result<(LinuxStream, SocketAddr)> {
         let op = Op::Accept { socket: descriptor(&self.socket), peer: PeerAddress::new() };
         let (result, Op::Accept { peer, .. }) = self.core.start(op).await else {
-            unreachable!("io_uring completed an accept as a different kind of operation");
+            unreachable!("the driver completed an accept as a different kind of operation");
         };
         let socket = TcpStream::from(op::opened(result?));
         // This fails if the connection has already been reset, which the first read will report.
@@ -127,7 +127,7 @@ impl LinuxStream {
     pub(in crate::io) async fn read_once(&self, buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
         let op = Op::Receive { socket: descriptor(&self.socket), buffer, max };
         let (result, Op::Receive { mut buffer, .. }) = self.core.start(op).await else {
-            unreachable!("io_uring completed a socket read as a different kind of operation");
+            unreachable!("the driver completed a socket read as a different kind of operation");
         };
         if let Ok(received) = result {
             op::extend_received(&mut buffer, received);
@@ -146,7 +146,7 @@ impl LinuxStream {
         debug_assert!(MAX_CHUNKS <= libc::UIO_MAXIOV as usize);
         match self.core.start(Op::send(descriptor(&self.socket), chunks, may_wait)).await {
             (result, Op::Send { chunks, .. }) => (result, chunks),
-            _ => unreachable!("io_uring completed a socket write as a different kind of operation"),
+            _ => unreachable!("the driver completed a socket write as a different kind of operation"),
         }
     }
 
@@ -178,9 +178,11 @@ impl LinuxStream {
 
     /// Detaches the connection so that it can move to another core; see [`crate::io::Stream::detach`].
     ///
-    /// Returns `None` if a clone or an unfinished io_uring operation still uses the socket. That includes an operation
+    /// Returns `None` if a clone or an unfinished operation still uses the socket. That includes an operation
     /// whose future was dropped.
     pub(crate) fn detach(self) -> Option<DetachedLinuxStream> {
-        Rc::try_unwrap(self.socket).ok().map(DetachedLinuxStream)
+        let socket = Rc::try_unwrap(self.socket).ok()?;
+        self.core.driver.release(socket.as_raw_fd());
+        Some(DetachedLinuxStream(socket))
     }
 }

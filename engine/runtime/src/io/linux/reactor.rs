@@ -1,7 +1,7 @@
-//! The reactor: a core's I/O event loop. It processes io_uring operations, timers and wake-ups from other cores, and
+//! The reactor: a core's I/O event loop. It processes I/O operations, timers and wake-ups from other cores, and
 //! puts an idle core to sleep.
 //!
-//! The reactor is a task in the glommio executor's foreground task queue. It runs after the other runnable tasks have
+//! The reactor is a task in the executor's foreground task queue. It runs after the other runnable tasks have
 //! each had a turn, so one system call submits all their operations.
 //!
 //! When no task is runnable, one system call submits the queued operations and waits for the next completion. Sleeping
@@ -22,7 +22,7 @@ use crate::io::driver::Operation;
 use crate::io::driver::op::{Descriptor, Op};
 use crate::io::system;
 
-/// While only foreground tasks run, one in this many rounds returns to glommio's scheduler and checks the distant
+/// While only foreground tasks run, one in this many rounds returns to the executor's scheduler and checks the distant
 /// timers. Both read the clock.
 const FULL_ROUND_INTERVAL: u32 = 4;
 /// Retry delay after ENOMEM when reading the eventfd through which other cores wake this core.
@@ -30,7 +30,7 @@ const WAKEUP_RETRY_NS: u64 = 10_000_000;
 /// A round of busy-polling that takes longer than this was preempted, so its duration is not CPU time.
 const MAX_POLL_NS: u64 = 50_000;
 
-/// Runs the core's I/O event loop until shutdown. It processes io_uring operations, timers and wake-ups from other
+/// Runs the core's I/O event loop until shutdown. It processes I/O operations, timers and wake-ups from other
 /// cores, and sleeps when there is no work.
 pub(super) async fn run_reactor(core: Rc<Core>) {
     let event = Rc::new(core.remote_waker.event().expect("failed to duplicate the core's wake-up eventfd"));
@@ -39,13 +39,13 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
     while !core.ended.get() {
         if reactor.should_sleep() {
             reactor.sleep();
-            // glommio charges the sleep to the foreground queue. A queue that became runnable before that charge would
-            // get a share of the sleep as credit, and would keep the foreground queue waiting.
+            // The executor charges the sleep to the foreground queue. A queue that became runnable before that charge
+            // would get a share of the sleep as credit, and would keep the foreground queue waiting.
             super::yield_now().await;
             round = 0;
         }
         core.remote_waker.wake_queued(&mut spare);
-        core.ring.drive(false);
+        core.driver.drive(false);
         core.timers.begin_round();
         if round == 0 || core.timers.is_deadline_near() {
             core.timers.fire();
@@ -100,9 +100,9 @@ impl Reactor<'_> {
         if core.remote_waker.prepare_to_sleep() {
             self.ensure_event_read();
             if let Some(deadline) = core.timers.first() {
-                core.ring.arm_timer(deadline);
+                core.driver.arm_timer(deadline);
             }
-            core.ring.submit_and_wait();
+            core.driver.submit_and_wait();
         }
         core.remote_waker.mark_awake();
     }
@@ -115,7 +115,7 @@ impl Reactor<'_> {
             Some(Poll::Ready((Ok(_), op))) => op,
             Some(Poll::Ready((Err(_), _))) => {
                 self.event_read = None;
-                return self.core.ring.arm_timer(system::monotonic_ns() + WAKEUP_RETRY_NS);
+                return self.core.driver.arm_timer(system::monotonic_ns() + WAKEUP_RETRY_NS);
             }
             None => Op::ReadEvent { event: self.event.clone(), count: Box::default() },
         };

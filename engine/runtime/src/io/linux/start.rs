@@ -8,15 +8,17 @@ use std::sync::{Arc, Once, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
+use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement};
 
+use super::executor::{Executor, TaskHandle};
+use super::helper_threads::file_thread_cpus;
 use super::locked_memory::{EXECUTOR_DEPTH, LockedMemory};
 use super::reactor::run_reactor;
 use super::remote_waker::RemoteWaker;
 use super::task::{self, CountedTask};
 use super::timers::Timers;
-use super::{Core, LinuxIo, Queues, RandomNumbers, Tasks};
-use crate::io::driver::Ring;
+use super::{Core, DirectIo, IoBackend, IoOptions, LinuxIo, RandomNumbers, Tasks, scheduler};
+use crate::io::driver::Driver;
 use crate::io::system;
 use crate::io::{Class, Io, LocalFuture};
 
@@ -33,7 +35,7 @@ const PREEMPT: Duration = Duration::from_secs(24 * 3600);
 /// How long a core waits at shutdown for its operations in flight, in nanoseconds.
 const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
 
-/// The configuration of one core thread.
+/// The configuration of one core thread. The sizes of the queues apply only to io_uring.
 #[derive(Debug, Clone)]
 pub struct CoreSpec {
     /// The thread name. Linux truncates it to 15 bytes.
@@ -80,11 +82,13 @@ pub enum StartError {
     },
     /// io_uring is disabled, or blocked by a seccomp filter.
     #[error(
-        "io_uring is not available ({0}): set kernel.io_uring_disabled=0, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
+        "io_uring is blocked or disabled ({0}); to allow it, start the container with `--security-opt \
+         seccomp=seccomp.json` (the profile that comes with Corelog), or run `sysctl kernel.io_uring_disabled=0` on \
+         the host"
     )]
     Forbidden(#[source] io::Error),
     /// The kernel does not support the required io_uring features.
-    #[error("the kernel is too old ({0}): Linux 6.1 or later is needed for io_uring with deferred task work")]
+    #[error("the kernel is too old for io_uring with deferred task work ({0}); upgrade to Linux 6.1 or later")]
     Kernel(#[source] io::Error),
     /// The locked memory limit (RLIMIT_MEMLOCK) is too low.
     #[error(
@@ -124,6 +128,13 @@ pub enum StartError {
     },
 }
 
+impl StartError {
+    /// Returns true if the error concerns only io_uring, so that the cores could start with [`IoBackend::Epoll`].
+    pub fn is_about_uring(&self) -> bool {
+        !matches!(self, StartError::CpuUnavailable { .. } | StartError::System { .. })
+    }
+}
+
 /// Spawns a thread for each of `cores`, runs `main` on each, and returns when all have finished. When a core's `main`
 /// returns, its remaining tasks are dropped. Once this is called, SIGTERM and SIGINT complete [`Io::terminated`]
 /// instead of killing the process.
@@ -132,12 +143,12 @@ pub enum StartError {
 ///
 /// # Errors
 /// Fails if any core cannot be started. In that case `main` has not run on any core.
-pub fn run<F, Fut>(cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
+pub fn run<F, Fut>(options: IoOptions, cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
 where
     F: Fn(Io) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = ()> + 'static,
 {
-    run_boxed(cores, &|| {
+    run_boxed(options, cores, &|| {
         let main = main.clone();
         Box::new(move |io| Box::pin(main(io)))
     })
@@ -147,16 +158,40 @@ where
 /// compiled once, with this crate's optimization level and not with the caller's.
 type CoreMain = Box<dyn FnOnce(Io) -> LocalFuture<'static, ()> + Send>;
 
-fn run_boxed(mut cores: Vec<CoreSpec>, new_main: &dyn Fn() -> CoreMain) -> Result<(), StartError> {
+fn run_boxed(options: IoOptions, cores: Vec<CoreSpec>, new_main: &dyn Fn() -> CoreMain) -> Result<(), StartError> {
     check_cpus(&cores)?;
-    let failed = |core| move |source| StartError::System { core, source };
     abort_on_panic();
     system::restrict_huge_pages();
-    system::catch_termination().map_err(failed(0))?;
+    system::catch_termination().map_err(|source| StartError::System { core: 0, source })?;
     system::raise_descriptor_limit();
+    if options.backend != Some(IoBackend::Epoll) {
+        match run_on_uring(options.direct_io, cores.clone(), new_main) {
+            Err(error) if options.backend.is_none() && error.is_about_uring() => (options.on_fallback)(&error),
+            outcome => return outcome,
+        }
+    }
+    run_threads(IoBackend::Epoll, options.direct_io, cores, new_main)
+}
+
+fn run_on_uring(
+    direct_io: DirectIo,
+    mut cores: Vec<CoreSpec>,
+    new_main: &dyn Fn() -> CoreMain,
+) -> Result<(), StartError> {
     let locked_memory = LockedMemory::get();
-    locked_memory.fit(&mut cores)?;
+    // Containers often have both a seccomp filter and a low limit. Raising the limit alone would not help.
+    locked_memory.fit(&mut cores).or_else(|too_low| check_io_uring().and(Err(too_low)))?;
     let needed = locked_memory.charged_bytes(&cores);
+    run_threads(IoBackend::Uring, direct_io, cores, new_main).map_err(|error| locked_memory.explain(error, needed))
+}
+
+fn run_threads(
+    backend: IoBackend,
+    direct_io: DirectIo,
+    cores: Vec<CoreSpec>,
+    new_main: &dyn Fn() -> CoreMain,
+) -> Result<(), StartError> {
+    let failed = |core| move |source| StartError::System { core, source };
     let remote_waker = |core| Ok(Arc::new(RemoteWaker::new(system::eventfd().map_err(failed(core))?)));
     let remote_wakers = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, StartError>>()?;
     let (report, reports) = mpsc::channel();
@@ -166,8 +201,8 @@ fn run_boxed(mut cores: Vec<CoreSpec>, new_main: &dyn Fn() -> CoreMain) -> Resul
     for (index, spec) in cores.into_iter().enumerate() {
         let (start, started) = mpsc::channel();
         starts.push(start);
-        let setup =
-            CoreThreadArgs { index, spec, remote_waker: remote_wakers[index].clone(), report: report.clone(), started };
+        let remote_waker = remote_wakers[index].clone();
+        let setup = CoreThreadArgs { index, spec, backend, direct_io, remote_waker, report: report.clone(), started };
         threads.push(spawn(setup, new_main()).map_err(failed(index))?);
     }
     drop(report);
@@ -182,7 +217,7 @@ fn run_boxed(mut cores: Vec<CoreSpec>, new_main: &dyn Fn() -> CoreMain) -> Resul
     for thread in threads {
         thread.join().expect("a core thread panicked without aborting the process");
     }
-    ready.map_err(|error| locked_memory.explain(error, needed))
+    ready
 }
 
 /// Checks that the process may create the kind of io_uring instance that a core needs.
@@ -213,6 +248,8 @@ pub fn check_locked_memory(threads: usize) -> Result<bool, StartError> {
 struct CoreThreadArgs {
     index: usize,
     spec: CoreSpec,
+    backend: IoBackend,
+    direct_io: DirectIo,
     remote_waker: Arc<RemoteWaker>,
     report: mpsc::Sender<Result<(), StartError>>,
     started: mpsc::Receiver<()>,
@@ -236,7 +273,7 @@ const PANIC_REPORT_TIMEOUT_S: u32 = 5;
 
 /// Installs a panic hook that aborts the process when a core thread panics.
 ///
-/// Unwinding could free memory that io_uring operations in flight still use. Aborting also lets a core dump show where
+/// Unwinding could free memory that operations in flight still use. Aborting also lets a core dump show where
 /// the panic happened.
 fn abort_on_panic() {
     static ONCE: Once = Once::new();
@@ -268,10 +305,7 @@ fn check_cpus(cores: &[CoreSpec]) -> Result<(), StartError> {
 }
 
 fn core_thread(setup: CoreThreadArgs, main: CoreMain) {
-    // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
-    let create = || Ok((make_ring(setup.index, &setup.spec)?, make_executor(&setup)?));
-    let prepared = pin(&setup).and_then(|()| LockedMemory::get().create_rings(create));
-    let (ring, executor) = match prepared {
+    let (driver, glommio) = match pin(&setup).and_then(|()| make_backend(&setup)) {
         Ok(prepared) => prepared,
         Err(error) => {
             let _ = setup.report.send(Err(error));
@@ -280,10 +314,40 @@ fn core_thread(setup: CoreThreadArgs, main: CoreMain) {
     };
     let _ = setup.report.send(Ok(()));
     if setup.started.recv().is_err() {
-        ring.close(CLOSE_TIMEOUT_NS);
+        driver.close(CLOSE_TIMEOUT_NS);
         return;
     }
-    executor.run(run_core(setup, ring, main));
+    let remote_waker = setup.remote_waker.clone();
+    let close = || {
+        driver.close(CLOSE_TIMEOUT_NS);
+        drop(remote_waker.close());
+    };
+    match glommio {
+        // glommio polls this future again only when no task is runnable, which is after the reactor has exited.
+        Some(glommio) => glommio.run(async {
+            spawn_first_tasks(setup, driver.clone(), Executor::glommio(), main).join().await;
+            close();
+        }),
+        None => {
+            spawn_first_tasks(setup, driver.clone(), Executor::Scheduler, main).detach();
+            scheduler::run();
+            close();
+        }
+    }
+}
+
+/// Creates the driver of the current thread and, for io_uring, its glommio executor.
+fn make_backend(setup: &CoreThreadArgs) -> Result<(Driver, Option<LocalExecutor>), StartError> {
+    match setup.backend {
+        // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
+        IoBackend::Uring => {
+            LockedMemory::get().create_rings(|| Ok((make_ring(setup.index, &setup.spec)?, Some(make_executor(setup)?))))
+        }
+        IoBackend::Epoll => match Driver::epoll(file_thread_cpus(setup.spec.cpu)) {
+            Ok(driver) => Ok((driver, None)),
+            Err(source) => Err(StartError::System { core: setup.index, source }),
+        },
+    }
 }
 
 /// Pins the thread to its CPU. glommio's own pinning reads /sys and panics in containers that do not mount it.
@@ -295,8 +359,8 @@ fn pin(setup: &CoreThreadArgs) -> Result<(), StartError> {
     }
 }
 
-fn make_ring(core: usize, spec: &CoreSpec) -> Result<Ring, StartError> {
-    let ring = Ring::new(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, spec.cpu);
+fn make_ring(core: usize, spec: &CoreSpec) -> Result<Driver, StartError> {
+    let ring = Driver::uring(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, spec.cpu);
     ring.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => StartError::Forbidden(error),
         Some(libc::EINVAL) => StartError::Kernel(error),
@@ -319,14 +383,16 @@ fn make_executor(setup: &CoreThreadArgs) -> Result<LocalExecutor, StartError> {
     })
 }
 
-/// The top-level task of each per-core thread. Sets up the thread's task queues and I/O, runs `main`, and then drops
-/// the remaining tasks.
-async fn run_core(setup: CoreThreadArgs, ring: Ring, main: CoreMain) {
+/// Spawns the task that runs `main` and then drops the remaining tasks, and the reactor. Returns the reactor, which is
+/// the last task to end.
+fn spawn_first_tasks(setup: CoreThreadArgs, driver: Driver, executor: Executor, main: CoreMain) -> TaskHandle {
     let core = Rc::new(Core {
         index: setup.index,
-        ring,
+        driver,
+        direct_io: setup.direct_io,
+        inodes: Default::default(),
         remote_waker: setup.remote_waker,
-        queues: make_queues(),
+        executor,
         timers: Timers::default(),
         spin: setup.spec.spin,
         polling_ns: Cell::new(0),
@@ -335,22 +401,19 @@ async fn run_core(setup: CoreThreadArgs, ring: Ring, main: CoreMain) {
         stopping: Cell::new(false),
         ended: Cell::new(false),
     });
-    let foreground = core.queues.of(Class::Foreground);
-    let just_made = "cannot spawn a task on a newly created task queue";
     task::bind_thread(&core);
-    let (main, main_core) = (main(Io::from(LinuxIo(core.clone()))), core.clone());
+    let io = Io::from(LinuxIo(core.clone()));
+    io.stats().uses_epoll.set(i64::from(setup.backend == IoBackend::Epoll));
+    let main = main(io);
+    let main_core = core.clone();
     let main_task = async move {
         main.await;
         cancel_tasks(&main_core).await;
         main_core.ended.set(true);
     };
     let main_task = CountedTask::new(&core, Class::Foreground, Box::pin(main_task), None);
-    glommio::spawn_local_into(main_task, foreground).expect(just_made).detach();
-    // The executor polls this future again only when no task is runnable, which is after the reactor has exited.
-    glommio::spawn_local_into(run_reactor(core.clone()), foreground).expect(just_made).await;
-
-    core.ring.close(CLOSE_TIMEOUT_NS);
-    drop(core.remote_waker.close());
+    core.executor.spawn(Class::Foreground, main_task).detach();
+    core.executor.spawn(Class::Foreground, run_reactor(core.clone()))
 }
 
 /// Drops all tasks on the core, including any that are spawned while they are being dropped.
@@ -358,19 +421,7 @@ async fn cancel_tasks(core: &Core) {
     core.stopping.set(true);
     core.tasks.cancel_all();
     while core.tasks.alive.get() > 0 {
-        glommio::executor().yield_task_queue_now().await;
-    }
-}
-
-fn make_queues() -> Queues {
-    let queue =
-        |shares, name| glommio::executor().create_task_queue(Shares::Static(shares), Latency::NotImportant, name);
-    Queues {
-        foreground: queue(1000, "foreground"),
-        replication: queue(500, "replication"),
-        catch_up: queue(200, "catch-up"),
-        background: queue(100, "background"),
-        maintenance: queue(50, "maintenance"),
+        super::yield_now().await;
     }
 }
 
@@ -388,7 +439,8 @@ mod tests {
     fn panic_kills_process_even_if_stderr_is_blocked() {
         if std::env::var_os(IS_CHILD).is_some() {
             let spec = CoreSpec::new("panics", None, Duration::ZERO);
-            run(vec![spec], |_| async { panic!("intentional test panic") }).expect("the core must start");
+            run(IoOptions::default(), vec![spec], |_| async { panic!("intentional test panic") })
+                .expect("the core must start");
         }
         let (_reader, mut writer) = io::pipe().expect("failed to create a pipe");
         writer.write_all(&[b' '; 64 << 10]).expect("a pipe must hold 64 KiB");

@@ -1,6 +1,6 @@
 //! Counts a core's runnable tasks, which glommio does not report, so that the reactor knows when the core may sleep.
 //!
-//! Every task except the reactor is polled with a [`TaskWaker`] in place of glommio's waker.
+//! Every task except the reactor is polled with a [`TaskWaker`] in place of the executor's waker.
 //!
 //! Invariant: a task is counted from its creation or wake-up until its next poll begins or it is dropped.
 
@@ -60,7 +60,7 @@ struct TaskWaker {
     class: Class,
     /// False while the task is runnable and after it has ended. Only the task's own thread accesses the flag.
     is_waiting: AtomicBool,
-    /// glommio's waker for the task, known from the first poll on.
+    /// The executor's waker for the task, known from the first poll on.
     scheduler: OnceLock<Waker>,
 }
 

@@ -1,6 +1,6 @@
 //! Per-core timers, fired by the core's I/O event loop.
 //!
-//! They are built on an io_uring timeout. The glommio executor's own timers are not used, because it checks them only
+//! They are built on the driver's single timer. The glommio executor's own timers are not used, because it checks them only
 //! when it parks the thread or preempts a task.
 
 use std::cell::{Cell, RefCell};

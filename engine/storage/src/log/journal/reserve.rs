@@ -232,11 +232,7 @@ impl StartupReserve {
         if planted!(StartKeepsNoReserve) {
             return Ok(());
         }
-        match self.allocate().await {
-            // Not every file system supports preallocation.
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
-            result => result,
-        }
+        self.allocate().await
     }
 
     /// Temporarily frees part of the disk space reserved for the next startup, so that a checkpoint can be written on a

@@ -42,6 +42,7 @@
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
 #   NEW           Corelog binary under test (this repository's release build)
+#   NEW_FLAGS     with BASE or SOLO, more flags for the binary under test, such as "--io epoll"
 #   BENCH_BIN     directory with loadgen, floor and journal-bench (this repository's release build)
 #   BUDGETS=1     fail if a count exceeds its budget; otherwise the comparison is only printed
 #   OUT           results directory (bench-results/DATE-CPUS)

@@ -10,6 +10,8 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0
 # One codegen unit avoids compiling generic code several times.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+# Without io_uring, the tests that need it would be skipped.
+export REQUIRE_IO_URING=1
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
@@ -24,6 +26,11 @@ step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --doc
 step_fuzz_targets() { scripts/check/fuzz.sh check; }
 step_quick_models() { scripts/check/models.sh quick; }
 step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
+# A short part of the nightly steps `no-io-uring` and `epoll`.
+step_epoll() {
+  CORELOG_IO=epoll timeout 900 scripts/check/flush-count.sh
+  CORELOG_DIRECT_IO=off CYCLES=4 timeout 900 scripts/check/without-io-uring.py scripts/chaos/kill9.sh
+}
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
 # Uses the loadgen binary that the test step has built.
 step_loadgen() {
@@ -40,5 +47,5 @@ step_interop() { timeout 2100 scripts/interop/run.sh; }
 run_steps packages format test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc fuzz-targets quick-models
-run_steps bad-disk tiered-s3 scaling monitoring http-api console interop
+run_steps epoll bad-disk tiered-s3 scaling monitoring http-api console interop
 report

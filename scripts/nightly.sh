@@ -16,11 +16,11 @@
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
   large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines
-  many-cpus log-cleanup cli deploy soak)
+  many-cpus no-io-uring epoll log-cleanup cli deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -82,6 +82,8 @@ step_power_cut() {
   prepare_emulator
   emulate 0 --cuts 10 --fs ext4 || failed=1
   emulate 0 --cuts 10 --fs xfs --sector 4096 --kernel 6.12 || failed=1
+  emulate 0 --cuts 5 -- --memory 512MiB --journal 32MiB --io epoll || failed=1
+  emulate 0 --cuts 5 -- --memory 512MiB --journal 32MiB --io epoll --direct-io off || failed=1
   echo "The next run is the control: it must lose or corrupt data."
   emulate 3 --cuts 10 --ignore-flushes || failed=1
   return $failed
@@ -104,6 +106,17 @@ step_many_cpus() {
   install_missing cc:gcc setpriv:util-linux
   cc -shared -fPIC scripts/check/many-cpus.c -o "$STEP_DIR/many-cpus.so"
   CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_unprivileged --workspace --no-fail-fast
+}
+step_no_io_uring() {
+  unset REQUIRE_IO_URING
+  TEST_WRAPPER=scripts/check/without-io-uring.py test_unprivileged --workspace --no-fail-fast
+}
+step_epoll() {
+  build_release
+  export CORELOG_IO=epoll
+  scripts/interop/run.sh
+  CYCLES=15 scripts/chaos/kill9.sh
+  CYCLES=15 CORELOG_DIRECT_IO=off scripts/chaos/kill9.sh
 }
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
 step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }

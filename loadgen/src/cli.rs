@@ -27,6 +27,10 @@ Exit status: 0 passed, 1 failed, 2 invalid options, 3 a --fail-if condition was 
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// Kernel interface for network I/O. auto uses io_uring where it is available, and epoll elsewhere
+    #[arg(long, global = true, value_name = "BACKEND", default_value = "auto", help_heading = "CPUs")]
+    #[arg(value_parser = ["auto", "uring", "epoll"])]
+    pub(crate) io: String,
 }
 
 #[derive(Debug, Subcommand)]

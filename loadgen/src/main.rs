@@ -21,6 +21,7 @@ mod workload;
 use std::process::ExitCode;
 
 use clap::Parser;
+use engine_runtime::io::linux::IoBackend;
 
 use cli::{Cli, Command};
 use commands::{Status, compare, run, standalone, sweep};
@@ -29,7 +30,9 @@ use commands::{Status, compare, run, standalone, sweep};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let status = match Cli::parse().command {
+    let cli = Cli::parse();
+    load::set_backend(IoBackend::parse(&cli.io).expect("the parser accepts only valid values of --io"));
+    let status = match cli.command {
         Command::Run(args) => run::run(&args),
         Command::Sweep(args) => sweep::run(&args),
         Command::Compare(args) => compare::run(&args),

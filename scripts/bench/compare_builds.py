@@ -11,6 +11,7 @@ MAX_CPU_RATIO, MIN_AGED_EFFICIENCY = 1.03, 0.9
 # A 90% confidence interval needs at least this many rounds.
 MIN_ROUNDS = 5
 AGE_SECONDS = float(os.environ.get("AGE_SECONDS", 120))
+NEW_FLAGS = os.environ.get("NEW_FLAGS", "").split()
 
 
 def age(broker):
@@ -84,7 +85,8 @@ def main():
                 results.save()
     else:
         for workload in workloads:
-            data_path.run(results, workload, lambda: [Corelog("base", base), Corelog("new")] if base else [Corelog("new")])
+            new = lambda: Corelog("new", flags=NEW_FLAGS)
+            data_path.run(results, workload, lambda: [Corelog("base", base), new()] if base else [new()])
     shutil.rmtree(DATA, ignore_errors=True)
     within_budgets = data_path.summarize(results, "aged" if aged else "new")
     return (not (aged or base) or evaluate(results, workloads, aged)) and within_budgets

@@ -52,8 +52,9 @@ report() {
 }
 
 # test_unprivileged ARGUMENT...: `cargo test`, with the test binaries run by an ordinary user under the usual limits.
+# TEST_WRAPPER, if set, is a command that runs cargo.
 test_unprivileged() {
-  "$CARGO" test --config "target.'cfg(unix)'.runner = 'scripts/check/unprivileged.sh'" "$@"
+  ${TEST_WRAPPER:-} "$CARGO" test --config "target.'cfg(unix)'.runner = 'scripts/check/unprivileged.sh'" "$@"
 }
 
 # install_missing COMMAND:PACKAGE...: installs the Debian package of each command that is not on the PATH.

@@ -6,12 +6,14 @@
 
 mod cluster;
 mod container;
+mod dev;
 mod environment;
 mod kraft;
 mod listeners;
 mod names;
 pub mod properties;
 mod providers;
+mod sizes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -26,7 +28,7 @@ use corelog_broker::security::jaas;
 use corelog_broker::security::listener::ListenerConfig;
 use corelog_broker::security::node::SecurityConfig;
 use corelog_broker::security::stores::read_file;
-use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
+use engine::io::linux::{DirectIo, IoBackend};
 use engine::metadata::configs::broker_configs::is_secret;
 use engine::node::{BypassPolicy, ChosenClusterId, ClusterConfig, JournalLocation, MaxDisk};
 use engine::replication::ReplicationTimeouts;
@@ -35,6 +37,8 @@ use self::container::ContainerSettings;
 use self::environment::Environment;
 use self::kraft::KraftSettings;
 use self::providers::Providers;
+pub use self::sizes::{check_address_space, check_descriptors, check_memory, parse_size};
+use self::sizes::{parse_journal, parse_journal_bypass, parse_max_disk, parse_memory};
 use crate::cores::parse_cores;
 use crate::remote_store::{Location, RemoteConfig};
 
@@ -43,6 +47,14 @@ use crate::remote_store::{Location, RemoteConfig};
 /// under the same name without the leading dashes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Serve {
+    /// Use defaults for tests and laptops: one unpinned shard, little memory and disk space, no initial rebalance delay
+    /// and, without --data-dir, a temporary directory that is deleted at exit. Acknowledged records are still flushed
+    #[arg(long)]
+    dev: bool,
+    /// File to write once the node serves clients, as JSON with the bound addresses. Useful with port 0, which picks a
+    /// free port. The node removes the file when it starts and when it exits
+    #[arg(long, value_name = "FILE")]
+    ready_file: Option<PathBuf>,
     /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
     /// ./corelog-data]
     #[arg(long, value_name = "DIR")]
@@ -141,11 +153,19 @@ pub struct Serve {
     /// wait longer, and more of them share a write [default: no limit]
     #[arg(long, value_name = "N")]
     journal_iops: Option<NonZeroU32>,
+    /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to epoll
+    /// with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
+    #[arg(long, value_name = "auto|uring|epoll")]
+    io: Option<String>,
+    /// Whether files bypass the page cache. off is as durable but slower. auto falls back to the page cache with a
+    /// warning on a filesystem without direct I/O, and on refuses such a filesystem [default: auto]
+    #[arg(long, value_name = "auto|on|off")]
+    direct_io: Option<String>,
     /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
     #[arg(long, value_name = "N")]
     spin_us: Option<u64>,
-    /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs Linux
-    /// 6.2 or later, and uses locked memory (ulimit -l)
+    /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs
+    /// io_uring on Linux 6.2 or later, and uses locked memory (ulimit -l)
     #[arg(long)]
     zero_copy_send: bool,
     /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
@@ -220,9 +240,10 @@ pub struct Serve {
     /// The JAAS file that `KAFKA_OPTS` names.
     #[arg(skip)]
     jaas_file: Option<PathBuf>,
-    /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
+    /// Whether the settings are for a node that starts now. A cluster node then waits until the host names it listens on
+    /// resolve, and reserves a free port for each port 0.
     #[arg(skip)]
-    retries_dns: bool,
+    is_starting: bool,
     /// The settings that `--kafka-image` has found; `None` without that flag.
     #[arg(skip)]
     container: Option<ContainerSettings>,
@@ -235,6 +256,12 @@ pub struct Serve {
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
 pub struct Settings {
+    /// Whether the defaults are those of `--dev`.
+    pub is_dev: bool,
+    /// True if the only entry of `data_dirs` is a new name, which the node must create and then delete at exit.
+    pub has_temporary_dir: bool,
+    /// The file that announces the bound addresses (`--ready-file`).
+    pub ready_file: Option<PathBuf>,
     /// The data directories; never empty.
     pub data_dirs: Vec<PathBuf>,
     /// Number of directories at the end of `data_dirs` that take no partitions: those being decommissioned
@@ -275,6 +302,10 @@ pub struct Settings {
     pub journal_bypass: BypassPolicy,
     /// Limit on small journal writes per second and directory (`--journal-iops`).
     pub journal_iops: Option<NonZeroU32>,
+    /// The kernel interface for I/O (`--io`); `None` to prefer io_uring.
+    pub io: Option<IoBackend>,
+    /// Whether files bypass the page cache (`--direct-io`).
+    pub direct_io: DirectIo,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
     /// Whether large plaintext socket writes use zero-copy sends.
@@ -330,6 +361,11 @@ const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 const DNS_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Settings {
+    /// Returns false if the threads may run on any CPU. Many `--dev` nodes share a machine, and would all pick one CPU.
+    pub fn pins_threads(&self) -> bool {
+        !self.is_dev || self.cores.is_some() || self.metadata_cores.is_some()
+    }
+
     /// Returns the static broker configs, including the Kafka equivalents of flags, such as `listeners` and `log.dirs`.
     pub fn static_configs(&self) -> BTreeMap<String, String> {
         let list = |address: fn(&ListenerConfig) -> String| {
@@ -444,12 +480,13 @@ impl Serve {
         Ok(LogSettings { format, levels: levels.unwrap_or_default() })
     }
 
-    /// Like [`Serve::settings`], but a cluster node waits until the host names that it listens on resolve.
+    /// Like [`Serve::settings`], but a cluster node waits until the host names that it listens on resolve, and reserves
+    /// its ports.
     ///
     /// # Errors
     /// A message that describes the problem and how to fix it.
     pub fn settings_for_start(self, file: Option<&[u8]>) -> Result<Settings, String> {
-        Serve { retries_dns: !self.check_config, ..self }.settings(file)
+        Serve { is_starting: !self.check_config, ..self }.settings(file)
     }
 
     /// Builds the settings from the flags, the environment of the process and the configuration file.
@@ -468,6 +505,7 @@ impl Serve {
         self.container.iter().for_each(ContainerSettings::warn_about_ignored);
         self.log_settings(file)?;
         let mut broker_configs = self.collect_broker_configs(file)?;
+        let has_temporary_dir = self.dev && self.apply_dev_defaults(&mut broker_configs)?;
         self.apply_default_listener();
         let (is_from_kafka, resolve_listener) = (self.kraft.has_kafka_listeners, |address: &str| self.resolve(address));
         let mut listeners =
@@ -508,6 +546,9 @@ impl Serve {
             text.as_deref().map(|text| parse_cores(text).map_err(|reason| format!("--{flag}: {reason}."))).transpose()
         };
         Ok(Settings {
+            is_dev: self.dev,
+            has_temporary_dir,
+            ready_file: self.ready_file,
             listeners,
             security: SecurityConfig {
                 is_insecure: self.insecure,
@@ -541,6 +582,13 @@ impl Serve {
             },
             http,
             console,
+            io: IoBackend::parse(self.io.as_deref().unwrap_or("auto")).map_err(|reason| format!("{reason}."))?,
+            direct_io: match self.direct_io.as_deref() {
+                None | Some("auto") => DirectIo::Auto,
+                Some("on" | "true") => DirectIo::On,
+                Some("off" | "false") => DirectIo::Off,
+                Some(other) => return Err(format!("--direct-io is '{other}'; expected auto, on or off.")),
+            },
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
             journal_iops: self.journal_iops,
             zero_copy_send: self.zero_copy_send,
@@ -678,12 +726,14 @@ impl Serve {
     /// after its process starts.
     #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
-        let waits = self.retries_dns && self.controllers.is_some() && host_and_port(address).is_some();
+        let is_cluster_start = self.is_starting && self.controllers.is_some();
+        let waits = is_cluster_start && host_and_port(address).is_some();
         loop {
             match resolve(address) {
                 Err(_) if waits => {
                     tracing::warn!("cannot resolve the host name in {address}; retrying until it resolves")
                 }
+                Ok(address) if is_cluster_start && address.port() == 0 => return cluster::reserve_port(address),
                 resolved => return resolved,
             }
             std::thread::sleep(DNS_RETRY_INTERVAL);
@@ -718,6 +768,7 @@ impl Serve {
             ("metrics-auth", &mut self.metrics_auth),
             ("audit-log", &mut self.audit_log),
             ("remote-ca", &mut self.remote_ca),
+            ("ready-file", &mut self.ready_file),
         ] {
             fill(path, take(name).map(PathBuf::from));
         }
@@ -743,6 +794,8 @@ impl Serve {
         let iops =
             |text: String| text.parse().map_err(|_| format!("journal-iops is '{text}'; expected a positive number."));
         fill(&mut self.journal_iops, take("journal-iops").map(iops).transpose()?);
+        fill(&mut self.io, take("io"));
+        fill(&mut self.direct_io, take("direct-io"));
         fill(&mut self.http, take("http"));
         fill(&mut self.console, take("console"));
         fill_list(&mut self.console_host, take("console-host"));
@@ -753,6 +806,7 @@ impl Serve {
         fill(&mut self.log_level, take("log-level"));
         fill(&mut self.log_format, take("log-format"));
         self.zero_copy_send |= parse_switch("zero-copy-send", take("zero-copy-send").as_ref())?;
+        self.dev |= parse_switch("dev", take("dev").as_ref())?;
         self.insecure |= parse_switch("insecure", take("insecure").as_ref())?;
         Ok(())
     }
@@ -869,139 +923,6 @@ fn resolve(address: &str) -> Result<SocketAddr, String> {
     found.ok_or_else(|| {
         format!("Cannot resolve the listen address \"{address}\"; expected HOST:PORT, for example {DEFAULT_LISTEN}.")
     })
-}
-
-/// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
-const MIN_UNITLESS_SIZE: u64 = 1 << 20;
-/// Smallest number that the size flag `--journal-bypass` accepts without a unit such as KiB. With a smaller number, the
-/// user probably forgot the unit.
-///
-/// The flag sets the batch size from which batches skip the write-ahead journal.
-const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
-
-/// Parses `text`, the value of the command-line flag `flag`, as a size in bytes.
-///
-/// A number below `small` that has no unit is rejected, because the user probably forgot the unit. The error message
-/// suggests the two `units`.
-fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
-    let number = text.trim();
-    let bytes = parse_size(number)
-        .ok_or_else(|| format!("{flag}: \"{number}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
-    if bytes == 0 {
-        return Err(format!("{flag}: the size \"{number}\" is out of range"));
-    }
-    if bytes < small && !number.ends_with(|c: char| c.is_ascii_alphabetic()) {
-        let [one, other] = units;
-        return Err(format!(
-            "{flag} {number} has no unit, so it means bytes, which is too small; add a unit such as {one} or {other}"
-        ));
-    }
-    Ok(bytes)
-}
-
-fn parse_large_size(flag: &str, text: &str) -> Result<u64, String> {
-    parse_size_flag(flag, text, MIN_UNITLESS_SIZE, ["MiB", "GiB"])
-}
-
-fn parse_memory(text: &str) -> Result<u64, String> {
-    parse_large_size("--memory", text).map_err(|reason| format!("{reason}."))
-}
-
-fn parse_journal(text: &str) -> Result<u64, String> {
-    parse_large_size("--journal", text).map_err(|reason| format!("{reason}."))
-}
-
-fn parse_journal_bypass(text: &str) -> Result<usize, String> {
-    let bytes = parse_size_flag("--journal-bypass", text, MIN_UNITLESS_BATCH_SIZE, ["KiB", "MiB"]);
-    bytes.map(|bytes| bytes as usize).map_err(|reason| format!("{reason}; or use auto or off."))
-}
-
-/// Parses `--max-disk`: a size or a percentage of the filesystem.
-fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
-    let Some(percent) = text.trim().strip_suffix('%') else {
-        let bytes = parse_large_size("--max-disk", text).map(MaxDisk::Bytes);
-        return bytes.map_err(|reason| format!("{reason}; or give a percentage of the filesystem, such as 90%."));
-    };
-    let percent = percent.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
-    percent.map(MaxDisk::Percent).ok_or_else(|| format!("--max-disk {text} is not between 1% and 100%."))
-}
-
-/// Validates `--memory`: `bytes` must be enough for `shards` cores and must not exceed the `max` bytes available.
-/// Returns `bytes`.
-///
-/// # Errors
-/// A message that states the violated limit.
-pub fn check_memory(bytes: u64, shards: u64, max: u64) -> Result<u64, String> {
-    let min = MIN_MEMORY_PER_CORE * shards;
-    if bytes > max {
-        return Err(format!(
-            "--memory is {}MiB, but only {}MiB is available to this process; reduce --memory",
-            bytes >> 20,
-            max >> 20
-        ));
-    }
-    if bytes >= min {
-        return Ok(bytes);
-    }
-    let cores_need = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
-    Err(format!(
-        "--memory is {bytes} bytes, but {cores_need} at least {}MiB; increase --memory, or use fewer --cores",
-        min >> 20
-    ))
-}
-
-/// Address space needed in addition to `--memory`, in bytes: thread stacks, io_uring rings and allocator reservations.
-const ADDRESS_SPACE_OVERHEAD: u64 = 2 << 30;
-
-/// Checks that an address space limit of `max` bytes is enough for a broker with `memory_bytes` of memory. With too low
-/// a limit, the process would abort later at the first failed allocation.
-///
-/// # Errors
-/// A message that states the required limit.
-pub fn check_address_space(memory_bytes: u64, max: u64) -> Result<(), String> {
-    let needed = memory_bytes.saturating_add(ADDRESS_SPACE_OVERHEAD);
-    if max >= needed {
-        return Ok(());
-    }
-    Err(format!(
-        "the address space limit is {}MiB, but --memory {}MiB requires {}MiB; raise RLIMIT_AS (ulimit -v, \
-         LimitAS=)",
-        max >> 20,
-        memory_bytes >> 20,
-        needed >> 20
-    ))
-}
-
-/// Checks that the open file limit `max` is enough to run `shards` cores and accept a connection. Each core needs
-/// descriptors for its io_uring instance, eventfd and write-ahead journal.
-///
-/// Just above this minimum the broker works, but connections and partitions compete for descriptors.
-///
-/// # Errors
-/// A message that states the required limit.
-pub fn check_descriptors(shards: usize, max: usize) -> Result<(), String> {
-    let needed = RUNTIME_DESCRIPTORS * (2 + shards);
-    if max >= needed {
-        return Ok(());
-    }
-    Err(format!(
-        "the open file limit is {max} descriptors, but at least {needed} are required; raise RLIMIT_NOFILE \
-         (ulimit -n, LimitNOFILE=)"
-    ))
-}
-
-/// The most digits in a size. With more, the arithmetic of parse-size could wrap.
-const MAX_SIZE_DIGITS: usize = 19;
-
-/// Parses a size such as `4096`, `512MiB`, `1.5GiB` or `2g` into bytes. All units are powers of 1024. Returns `None` if
-/// the text is malformed or the size overflows.
-///
-/// The broker's flags, the commands and the HTTP API all read sizes with this function.
-pub fn parse_size(text: &str) -> Option<u64> {
-    if text.bytes().filter(u8::is_ascii_digit).count() > MAX_SIZE_DIGITS {
-        return None;
-    }
-    parse_size::Config::new().with_binary().parse_size(text).ok()
 }
 
 #[cfg(test)]

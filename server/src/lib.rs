@@ -21,6 +21,7 @@ pub mod host;
 pub mod http;
 pub mod jwks_download;
 pub mod remote_store;
+pub mod run_files;
 mod runtime;
 pub mod sizing;
 pub mod supervisor;

@@ -16,7 +16,9 @@ use corelog::config::{self, Serve, Settings, check_address_space, check_descript
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{self, Host, checks, cpus};
+use corelog::http::server::HttpPort;
 use corelog::remote_store::RemoteStore;
+use corelog::run_files::RunFiles;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
 use corelog::supervisor::{self, Notifier, Phase};
 use corelog::{http, jwks_download};
@@ -28,7 +30,7 @@ use corelog_broker::run::sampler;
 use corelog_broker::security::audit::{Actor, Audit};
 use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
-use engine::io::linux::{self, CoreSpec, Hangups};
+use engine::io::linux::{self, CoreSpec, Hangups, IoBackend, IoOptions, StartError};
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io};
 use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
@@ -70,32 +72,56 @@ fn serve(flags: Serve) -> Result<(), String> {
         // Opening the audit log could create the file, and with the wrong owner.
         settings.audit_log = Some("off".into());
     }
+    let files = if flags.check_config { RunFiles::default() } else { RunFiles::create(&settings)? };
     let host = Host::current();
     let plan = place_threads(&host, &settings)?;
     let config = broker_config(&host, &settings, &plan, log_levels)?;
     checks::log_problems(&host, &settings, &plan);
     if flags.check_config {
+        if settings.io == Some(IoBackend::Uring) {
+            linux::check_io_uring()
+                .and_then(|()| linux::check_locked_memory(plan.all().len()))
+                .map_err(cannot_start)?;
+        }
         tracing::info!(target: logging::NOTICE_TARGET, "the configuration is valid");
         return Ok(());
     }
     supervisor::reload_on_hangup(hangups, flags, config.clone())
         .map_err(|error| format!("Cannot start the thread that handles SIGHUP: {error}."))?;
-    run(&settings, config, plan)
+    run(&settings, config, plan, files)
 }
 
-fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan) -> Result<(), String> {
+fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan, files: RunFiles) -> Result<(), String> {
     let notifier = Notifier::start(&config)
         .map_err(|error| format!("Cannot notify the service manager through NOTIFY_SOCKET: {error}."))?;
     allocator::tune_for_limit(config.node.memory_bytes);
     let mailboxes = node_mailboxes(&config.node);
-    let console_url = http::server::start(settings, &config, mailboxes[0].external_sender())?;
+    let http = http::server::start(settings, &config, mailboxes[0].external_sender())?;
     if config.node.is_broker() {
         sampler::start(config.clone()).map_err(|error| format!("Cannot start the history thread: {error}."))?;
     }
     let mailboxes = Mutex::new(mailboxes.into_iter().map(Some).collect());
-    let node = Arc::new(Node { config, plan: plan.clone(), notifier, console_url, mailboxes });
-    let specs = core_specs(&plan, settings.spin);
-    linux::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
+    let placement = if settings.pins_threads() { plan.to_string() } else { "threads on any CPU".to_owned() };
+    let node = Arc::new(Node { config, placement, notifier, http, files, mailboxes });
+    let options = IoOptions { backend: settings.io, direct_io: settings.direct_io, on_fallback };
+    let started = node.clone();
+    let outcome = linux::run(options, core_specs(&plan, settings), move |io| started.clone().run_core(io));
+    node.files.remove();
+    outcome.map_err(cannot_start)
+}
+
+fn on_fallback(reason: &StartError) {
+    tracing::warn!(
+        "using epoll, which is as durable as io_uring but needs more CPU time and may reach only half the throughput, \
+         because {reason}. Set --io epoll to omit this warning"
+    );
+}
+
+fn cannot_start(error: StartError) -> String {
+    match error.is_about_uring() {
+        true => format!("{error}. To start without io_uring, use --io auto or --io epoll."),
+        false => with_period(&error.to_string()),
+    }
 }
 
 /// Chooses and logs the CPUs of all threads, and moves the helper threads to theirs.
@@ -105,12 +131,15 @@ fn place_threads(host: &Host, settings: &Settings) -> Result<CorePlan, String> {
     if let Some(message) = limit {
         tracing::warn!("{message}");
     }
+    if !settings.pins_threads() {
+        return Ok(plan);
+    }
     if let Some(cpu) = plan.repeated_cpu() {
         tracing::warn!("--cores lists CPU {cpu} more than once; several threads share that CPU, which is slower");
     }
     let helpers = plan.helper_cpus(&topology);
     linux::set_helper_cpus(&helpers);
-    let threads = core_specs(&plan, settings.spin).into_iter().zip(plan.all());
+    let threads = core_specs(&plan, settings).into_iter().zip(plan.all());
     let threads: Vec<String> = threads.map(|(spec, cpu)| format!("{}={cpu}", spec.name)).collect();
     tracing::info!("CPU of each thread: {} helpers={}", threads.join(" "), CoreList(&helpers));
     Ok(plan)
@@ -127,6 +156,7 @@ fn broker_config(
     let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
         Some(bytes) => check_memory(bytes, shards, available_memory(host).unwrap_or(u64::MAX))?,
+        None if settings.is_dev => sizing::dev_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
         None => sizing::default_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
     };
     check_address_space(memory_bytes, linux::max_address_space())?;
@@ -165,17 +195,28 @@ fn broker_config(
     }
     let disks = JournalDisk::measure(&node);
     if settings.journal_bytes.is_none() {
-        let DefaultJournal { initial, max } = DefaultJournal::new(shards, &disks, settings.max_disk);
+        let DefaultJournal { initial, max } = match settings.is_dev {
+            true => DefaultJournal::DEV,
+            false => DefaultJournal::new(shards, &disks, settings.max_disk),
+        };
         (node.initial_journal_bytes, node.journal_bytes) = (Some(initial * shards), max * shards);
     }
     // A broker that has data must start even on a full disk, so that the operator can delete topics.
     if !node.journal_roots().any(|root| root.exists()) {
         disks.iter().try_for_each(|disk| disk.check_space(node.new_journal_disk_bytes()))?;
+        if settings.is_broker && !settings.is_dev {
+            tracing::info!(
+                "the journals (write-ahead logs) and the space reserved for recovery take {}MiB of disk at first; for \
+                 tests, --dev needs less",
+                (node.new_journal_disk_bytes() * shards) >> 20
+            );
+        }
     }
     let security = security(settings, &node.settings)?;
     let has_volatile_storage = checks::has_volatile_storage(host, settings);
     let http_memory = Arc::new(HttpMemory::new(memory_bytes));
-    let shared = SharedState { log_levels, cpus: plan.all(), http_memory, ..SharedState::default() };
+    let cpus = if settings.pins_threads() { plan.all() } else { Vec::new() };
+    let shared = SharedState { log_levels, cpus, http_memory, ..SharedState::default() };
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 
@@ -213,21 +254,23 @@ fn warn_if_world_writable(dir: &Path) {
 
 /// Returns the name, CPU and busy-poll time of each thread to start: those that serve partitions, then the one that
 /// manages the cluster metadata. The latter does not busy-poll if it shares its CPU with one of the others.
-fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
-    let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), Some(*cpu), spin);
-    let metadata_spin = if plan.metadata_shares_core() { Duration::ZERO } else { spin };
-    let metadata = CoreSpec::new("metadata", Some(plan.metadata), metadata_spin);
+fn core_specs(plan: &CorePlan, settings: &Settings) -> Vec<CoreSpec> {
+    let pinned = |cpu: usize| settings.pins_threads().then_some(cpu);
+    let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), pinned(*cpu), settings.spin);
+    let metadata_spin = if plan.metadata_shares_core() { Duration::ZERO } else { settings.spin };
+    let metadata = CoreSpec::new("metadata", pinned(plan.metadata), metadata_spin);
     plan.shards.iter().enumerate().map(shard).chain([metadata]).collect()
 }
 
 /// Startup state shared by the core threads.
 struct Node {
     config: Arc<BrokerConfig>,
-    plan: CorePlan,
+    /// Describes the CPUs of the cores, for the log.
+    placement: String,
     /// `None` unless the node runs under systemd.
     notifier: Option<Arc<Notifier>>,
-    /// `None` unless the node serves the web console.
-    console_url: Option<String>,
+    http: Option<HttpPort>,
+    files: RunFiles,
     /// Each core's queue for messages from other cores. A core takes its entry at startup, leaving `None`.
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
 }
@@ -245,6 +288,9 @@ impl Node {
                 notifier.advance(Phase::Stopping);
             });
         }
+        if io.core() == 0 && self.config.node.min_zero_copy_bytes.is_some() && io.stats().io_backend() == "epoll" {
+            tracing::warn!("--zero-copy-send has no effect, because it needs io_uring");
+        }
         let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
             let listeners = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| {
                 match listener.config.name() {
@@ -255,24 +301,29 @@ impl Node {
             let listeners = listeners.collect::<Vec<_>>().join(" and ");
             let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {listeners}") };
             let data_dirs = config::format_dirs(&self.config.node.data_dirs);
-            if let Some(url) = &self.console_url {
+            if let Some(url) = self.http.as_ref().and_then(|http| http.console_url.as_ref()) {
                 tracing::info!("web console on {url}");
             }
-            tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
+            tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.placement);
+            let http = self.http.as_ref().map(|http| http.address);
+            if let Err(message) = self.files.announce(&self.config, cluster_id, addresses, http) {
+                exit_process(&self.files, Err(run::FatalError::Listen(message)));
+            }
             if let Some(notifier) = &self.notifier {
                 notifier.advance(Phase::Running);
             }
         };
-        exit_process(run::run_core(io, mailbox, self.config.clone(), Box::new(ready)).await);
+        exit_process(&self.files, run::run_core(io, mailbox, self.config.clone(), Box::new(ready)).await);
     }
 }
 
 /// Flushes the log output and exits the process, with status 1 if `outcome` is an error. The first core to finish
 /// running calls this, without waiting for the other cores.
-fn exit_process(outcome: Result<(), run::FatalError>) {
+fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
     match outcome {
         // All data is durable, so the other cores have nothing left to do.
         Ok(()) => {
+            files.remove();
             logging::finish(None);
             std::process::exit(0)
         }
@@ -281,12 +332,14 @@ fn exit_process(outcome: Result<(), run::FatalError>) {
             static STOP: Once = Once::new();
             STOP.call_once(|| {
                 tracing::info!("{error}");
+                files.remove();
                 logging::finish(None);
                 std::process::exit(0)
             })
         }
         // Every core sees the failure. The first one reports it and exits.
         Err(error) => ERROR_REPORTED.call_once(|| {
+            files.remove();
             logging::finish(Some(&with_period(&error.to_string())));
             std::process::exit(1)
         }),

@@ -26,6 +26,13 @@ const JOURNAL_DISK_DIVISOR: u64 = 16;
 const INITIAL_JOURNALS: u64 = 256 << 20;
 /// The smallest size in bytes with which a shard's journal starts.
 const MIN_INITIAL_JOURNAL: u64 = JOURNAL_FILES as u64 * (256 << 10);
+/// Default memory in bytes for each shard with `--dev`. It is a limit, of which an idle node uses little.
+const DEV_MEMORY_PER_SHARD: u64 = 256 << 20;
+
+/// Returns the default `--memory` of a `--dev` node; see [`default_memory`].
+pub fn dev_memory(available: u64, shards: u64) -> u64 {
+    default_memory(available, shards).min(DEV_MEMORY_PER_SHARD * shards)
+}
 
 /// Returns the default `--memory` in bytes for `shards` shards, if the process may use `available` bytes.
 pub fn default_memory(available: u64, shards: u64) -> u64 {
@@ -60,13 +67,12 @@ pub struct JournalDisk {
 
 impl JournalDisk {
     /// Measures the filesystems that hold the journals of `config`. A data directory does not have to exist yet.
-    /// Filesystems that report no size are left out.
     pub fn measure(config: &NodeConfig) -> Vec<JournalDisk> {
         let mut disks: Vec<JournalDisk> = Vec::new();
         for shard in 0..config.shards {
             let dir = config.journal_base(shard);
             let space = dir.ancestors().chain([Path::new(".")]).find_map(|path| linux::disk_space(path).ok());
-            let Some(space) = space.filter(|space| space.bytes > 0) else { continue };
+            let Some(space) = space else { continue };
             match disks.iter_mut().find(|disk| disk.space.id == space.id) {
                 Some(disk) => disk.journals += 1,
                 None => disks.push(JournalDisk { dir: dir.to_owned(), space, journals: 1 }),
@@ -106,6 +112,9 @@ pub struct DefaultJournal {
 }
 
 impl DefaultJournal {
+    /// The sizes with `--dev`, which are the smallest possible.
+    pub const DEV: DefaultJournal = DefaultJournal { initial: MIN_INITIAL_JOURNAL, max: MIN_JOURNAL_BYTES };
+
     /// Chooses the sizes for a node with `shards` shards (at least 1), whose journals are on `disks`.
     pub fn new(shards: u64, disks: &[JournalDisk], max_disk: Option<MaxDisk>) -> DefaultJournal {
         let (mut initial, mut max) = (INITIAL_JOURNALS / shards, MAX_JOURNAL_PER_SHARD);

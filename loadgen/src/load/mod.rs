@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use engine_client::{Client, Cluster};
-use engine_runtime::io::linux::{self, CoreSpec};
+use engine_runtime::io::linux::{self, CoreSpec, IoBackend, IoOptions, StartError};
 use engine_runtime::io::{Class, Io};
 
 use crate::report::progress::Progress;
@@ -107,11 +107,31 @@ pub(crate) async fn interruptible<T>(client: &Client, work: impl Future<Output =
     futures_lite::future::or(interrupted, work).await
 }
 
+/// The value of `--io`. It is set once, and changes to epoll when io_uring turns out to be unavailable.
+static BACKEND: Mutex<Option<IoBackend>> = Mutex::new(None);
+
+/// Chooses the I/O backend of all later runs. `None` prefers io_uring.
+pub(crate) fn set_backend(backend: Option<IoBackend>) {
+    *lock(&BACKEND) = backend;
+}
+
+fn on_fallback(reason: &StartError) {
+    set_backend(Some(IoBackend::Epoll));
+    crate::report::note(&format!(
+        "loadgen: using epoll, which needs more CPU time for the same load, because {reason}. Set --io epoll to omit \
+         this warning"
+    ));
+}
+
 type ThreadMain = dyn Fn(Io) -> futures_lite::future::BoxedLocal<()> + Send + Sync;
 
 /// Takes a trait object, so that the engine's thread setup is compiled only once.
 fn run_threads(threads: Vec<CoreSpec>, main: Arc<ThreadMain>) -> Result<()> {
-    Ok(linux::run(threads, move |io| main(io))?)
+    let options = IoOptions { backend: *lock(&BACKEND), on_fallback, ..IoOptions::default() };
+    linux::run(options, threads, move |io| main(io)).map_err(|error| match error.is_about_uring() {
+        true => anyhow::anyhow!("{error}. To run without io_uring, use --io auto"),
+        false => anyhow::anyhow!("{error}"),
+    })
 }
 
 /// Runs the plan to its end, or until SIGINT or SIGTERM. Failures of the run are part of the measurements.

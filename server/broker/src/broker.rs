@@ -80,7 +80,7 @@ pub struct SharedState {
     pub log_levels: LevelControl,
     /// How much of its quota each client has used recently. Clients without a quota are not tracked.
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
-    /// The CPU of each core. Empty in a simulation.
+    /// The CPU of each core. Empty in a simulation, and if the threads are not pinned.
     pub cpus: Vec<usize>,
     /// The Unix time in milliseconds at which the first core started.
     pub start_time_ms: OnceLock<i64>,

@@ -482,6 +482,11 @@ impl Renderer<'_> {
         self.one("corelog_last_scrub_timestamp_seconds", "gauge", help, last.unwrap_or(0));
         self.family("corelog_build_info", "gauge", "Always 1. The label gives the Corelog version.");
         self.sample("corelog_build_info", &label("version", env!("CARGO_PKG_VERSION")), 1);
+        let name = "corelog_io_backend_info";
+        self.family(name, "gauge", "Always 1. The label gives the kernel interface in use (--io): io_uring or epoll.");
+        if let Some(core) = self.cores.first() {
+            self.sample(name, &label("backend", core.io_backend()), 1);
+        }
     }
 
     fn process(&mut self, process: &ProcessStats) {

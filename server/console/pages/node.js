@@ -121,6 +121,7 @@ const Details = ({ node: { roles, address, rack, usage } }) => html`
       address !== null && ['Address', html`<${Name} value=${address} />`],
       rack !== null && ['Rack', html`<${Name} value=${rack} />`],
       usage && ['Version', html`<${Name} value=${usage.version} />`],
+      usage && ['I/O backend', usage.io_backend],
       usage && ['Started', format.dateTime(usage.start_time_ms)],
     ]} />
   <//>`;

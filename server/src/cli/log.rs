@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use engine::inspect::{self, ReportLine, Value};
 use engine::io::Io;
-use engine::io::linux::{self, CoreSpec};
+use engine::io::linux::{self, CoreSpec, IoOptions};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::config::format_dirs;
@@ -130,7 +130,7 @@ pub fn run_with_io<T: Send + 'static>(
             *outcome.lock().expect("the result lock is not poisoned") = Some(done);
         }
     };
-    linux::run(vec![core], main).map_err(|error| error.to_string())?;
+    linux::run(IoOptions::default(), vec![core], main).map_err(|error| error.to_string())?;
     let done = outcome.lock().expect("the result lock is not poisoned").take();
     done.unwrap_or_else(|| Err("The command was interrupted before it produced a result; run it again".to_owned()))
 }

@@ -1,12 +1,13 @@
 //! Builds a node's cluster configuration from `--controllers`, `--roles` and the cluster address flags.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
-use corelog_broker::addresses::host_and_port;
+use corelog_broker::addresses::{host_and_port, parse_address};
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use engine::node::ClusterConfig;
+use tokio::net::TcpSocket;
 
 use super::{Serve, listeners};
 
@@ -47,7 +48,14 @@ impl Serve {
             }
             return Ok((None, true));
         };
-        let controllers = parse_controllers(list)?;
+        let mut controllers = parse_controllers(list)?;
+        let has_free_port = |address: &String| host_and_port(address).is_none();
+        let is_only_controller = controllers.keys().eq([&node_id]);
+        if controllers.values().any(has_free_port) && !is_only_controller {
+            return Err("--controllers has port 0, at which the other nodes cannot find that controller; use a fixed \
+                        port. Only a sole controller may list itself with port 0."
+                .to_owned());
+        }
         let listed = controllers.get(&node_id).map(String::as_str);
         if listed.is_some() && roles.is_some_and(|(_, is_controller)| !is_controller) {
             return Err(format!(
@@ -104,19 +112,16 @@ impl Serve {
                 "Unknown protocol {name} in --controller-listen; expected PLAINTEXT, SSL, SASL_PLAINTEXT or \
                  SASL_SSL."
             ))?;
-            let named = host_and_port(&given).filter(|_| !address.ip().is_unspecified());
-            let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((cluster_endpoint.host, address.port())));
+            let named = parse_address(&given).filter(|_| !address.ip().is_unspecified()).map(|(host, _)| host);
+            let host = named.unwrap_or(&cluster_endpoint.host).to_owned();
+            let advertised = endpoint(CONTROLLER_LISTENER, (host, address.port()));
             controller_endpoint = Some(advertised.clone());
             listeners.push(ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Controller });
         }
-        if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
-            return Err(
-                "A listener has port 0 (any free port). A cluster node advertises its ports before it binds them; \
-                 use fixed ports, not 0."
-                    .to_owned(),
-            );
+        for address in controllers.values_mut().filter(|address| has_free_port(address)) {
+            *address = cluster_endpoint.address();
         }
-        if listeners.iter().any(|it| it.address == listen) {
+        if listen.port() != 0 && listeners.iter().any(|it| it.address == listen) {
             return Err(format!(
                 "A client listener and the inter-node listener both use address {listen}; give --listen another port."
             ));
@@ -147,6 +152,29 @@ impl Serve {
     }
 }
 
+/// Replaces port 0 in `address` with a free port, because a cluster node advertises its ports before it listens on them.
+///
+/// A socket stays bound to the port for the life of the process, so the kernel picks it for no other socket. That socket
+/// never listens and has SO_REUSEADDR, so the node's own listener can bind the port too.
+pub(super) fn reserve_port(address: SocketAddr) -> Result<SocketAddr, String> {
+    let reserve = |address: SocketAddr| {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let port = socket.local_addr()?.port();
+        std::mem::forget(socket);
+        Ok::<u16, std::io::Error>(port)
+    };
+    let port = reserve(address).or_else(|error| match address.ip().is_unspecified() {
+        // The address `[::]` stands for IPv4 alone if the kernel has no IPv6.
+        true => reserve((Ipv4Addr::UNSPECIFIED, 0).into()),
+        false => Err(error),
+    });
+    let mut reserved = address;
+    reserved.set_port(port.map_err(|error| format!("Cannot find a free port on {}: {error}.", address.ip()))?);
+    Ok(reserved)
+}
+
 /// Parses `--roles` into `(is_broker, is_controller)`.
 pub(super) fn parse_roles(text: &str) -> Result<(bool, bool), String> {
     let roles: Vec<&str> = text.split(',').map(str::trim).collect();
@@ -160,10 +188,11 @@ pub(super) fn parse_roles(text: &str) -> Result<(bool, bool), String> {
 /// in DNS yet.
 fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
     let mut controllers = BTreeMap::new();
+    let has_host = |(host, _): &(&str, u16)| !host.is_empty();
     for item in text.split(',').map(str::trim) {
-        let parts = item
-            .split_once('@')
-            .and_then(|(id, address)| Some((id.parse().ok()?, host_and_port(address).map(|_| address)?)));
+        let parts = item.split_once('@').and_then(|(id, address)| {
+            Some((id.parse().ok()?, parse_address(address).filter(has_host).map(|_| address)?))
+        });
         let (id, address): (i32, _) = parts.filter(|(id, _)| *id >= 0).ok_or_else(|| {
             format!("\"{item}\" in --controllers is not ID@HOST:PORT, for example 1@node1.example.org:9093.")
         })?;

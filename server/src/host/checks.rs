@@ -62,10 +62,13 @@ pub(super) fn fail(message: impl Into<String>) -> Outcome {
 }
 
 /// Logs a warning for each risk to durability or availability. Findings that only cost speed are normal on a
-/// developer's machine, so they share one line.
+/// developer's machine, so they share one line, which `--dev` omits.
 pub fn log_problems(host: &Host, settings: &Settings, cores: &CorePlan) {
     for finding in reliability(host, settings, cores).iter().filter(|finding| finding.is_problem()) {
         tracing::warn!("{}", finding.message);
+    }
+    if settings.is_dev {
+        return;
     }
     let findings = performance(host, settings, cores, &devices::active_nics(host));
     let mut names: Vec<_> = findings.iter().filter(|it| it.is_problem()).map(|it| it.check).collect();

@@ -50,6 +50,9 @@ pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, 
     let default_memory = || cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY) / 2;
     let memory_bytes = settings.memory_bytes.unwrap_or_else(default_memory);
     let (max, setting) = sizing::max_default_shards(memory_bytes, host.descriptors, cgroup::cpu_quota(host));
+    if settings.is_dev && settings.cores.is_none() {
+        plan.shards.truncate(1);
+    }
     let cpus = plan.shards.len();
     if settings.cores.is_some() || cpus <= max {
         return None;

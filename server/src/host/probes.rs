@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use engine::io::linux;
+use engine::io::linux::{self, DirectIo, IoBackend};
 use engine::node::JournalLocation;
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
@@ -33,17 +33,13 @@ const MIN_MIB_PER_SECOND: f64 = 100.0;
 pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -> Result<Vec<Finding>, String> {
     let nics = tuning::select_nics(host, interfaces)?;
     let (cores, limit) = cpus::core_plan(host, &cpus::topology(host), settings)?;
-    let io_uring = linux::check_io_uring().map_or_else(|error| fail(error.to_string()), |()| pass("available"));
-    let mut findings = vec![
-        Finding::new("io_uring", io_uring),
-        Finding::new("locked memory", locked_memory(cores.all().len())),
-        Finding::new("cores", limit.map_or_else(|| pass(cores.to_string()), warn)),
-    ];
+    let mut findings = io_backend(settings.io, cores.all().len());
+    findings.push(Finding::new("cores", limit.map_or_else(|| pass(cores.to_string()), warn)));
     findings.extend(checks::reliability(host, settings, &cores));
     for dir in mounts::storage_dirs(settings) {
         let is_journal_dir = settings.journal_location == JournalLocation::Separate(dir.clone());
         findings.push(Finding::new("access", access(host, &dir, is_journal_dir)));
-        findings.push(Finding::new("direct I/O", direct_io(host, &dir)));
+        findings.push(Finding::new("direct I/O", direct_io(host, &dir, settings.direct_io)));
     }
     findings.extend(checks::performance(host, settings, &cores, &nics));
     findings.push(Finding::new("irqbalance", irqbalance(host)));
@@ -51,12 +47,21 @@ pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -
     Ok(findings)
 }
 
-fn locked_memory(threads: usize) -> Outcome {
-    match linux::check_locked_memory(threads) {
+/// Reports the backend that a node with `threads` cores would use, and for io_uring the locked memory.
+fn io_backend(requested: Option<IoBackend>, threads: usize) -> Vec<Finding> {
+    let backend = |outcome| Finding::new("I/O backend", outcome);
+    if requested == Some(IoBackend::Epoll) {
+        return vec![backend(pass("epoll, as --io requests"))];
+    }
+    let locked_memory = match linux::check_io_uring().and_then(|()| linux::check_locked_memory(threads)) {
         Ok(true) => pass("enough for the io_uring queues"),
         Ok(false) => warn("the limit allows only small io_uring queues; remove it (ulimit -l, LimitMEMLOCK=infinity)"),
-        Err(error) => fail(error.to_string()),
-    }
+        Err(error) if requested.is_none() && error.is_about_uring() => {
+            return vec![backend(warn(format!("epoll, which is slower than io_uring, because {error}")))];
+        }
+        Err(error) => return vec![backend(fail(error.to_string()))],
+    };
+    vec![backend(pass("io_uring")), Finding::new("locked memory", locked_memory)]
 }
 
 fn irqbalance(host: &Host) -> Outcome {
@@ -111,26 +116,31 @@ fn access(host: &Host, dir: &Path, is_journal_dir: bool) -> Outcome {
 }
 
 /// Decides by the type of the filesystem, because a test would have to create a file.
-fn direct_io(host: &Host, dir: &Path) -> Outcome {
+fn direct_io(host: &Host, dir: &Path, requested: DirectIo) -> Outcome {
+    if requested == DirectIo::Off {
+        return pass(format!("off for {}, as --direct-io requests", dir.display()));
+    }
     let (mount, dir) = (Mount::of(host, dir)?, dir.display());
     match mount.kind.as_str() {
-        "ext4" if mount.options.iter().any(|option| option == "data=journal") => {
-            warn(format!("data=journal turns off direct I/O for {dir}; mount it with data=ordered"))
-        }
+        "ext4" if mount.options.iter().any(|option| option == "data=journal") => warn(format!(
+            "data=journal turns off direct I/O for {dir}; mount it with data=ordered, or use --direct-io off"
+        )),
         "ext4" | "xfs" | "btrfs" | "f2fs" => pass(format!("supported for {dir}")),
-        "ramfs" => fail(format!("not supported for {dir}; use ext4 or XFS")),
+        "ramfs" if requested == DirectIo::On => fail(format!("not supported for {dir}; use ext4 or XFS")),
+        "ramfs" => warn(format!("not supported for {dir}, so the broker uses slower buffered I/O; use ext4 or XFS")),
         _ => Some((Verdict::Skip, format!("unknown for {dir} (--disk tests it)"))),
     }
 }
 
 /// Measures the disk of each directory when the iterator reaches it.
 pub(crate) fn measure_disks(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> {
+    let direct_io = settings.direct_io;
     mounts::storage_dirs(settings).into_iter().map(move |dir| {
-        let outcome = host.nearest_existing(&dir).and_then(|existing| match DiskSpeed::measure(&host.path(existing)) {
+        let measure = |existing| DiskSpeed::measure(&host.path(existing), direct_io);
+        let outcome = host.nearest_existing(&dir).and_then(|existing| match measure(existing) {
             Ok(speed) => speed.assess(&dir),
             Err(error) => fail(format!(
-                "cannot write a test file for {} with direct I/O: {error}; check the permissions, the free space and \
-                 the filesystem type",
+                "cannot write a test file for {}: {error}; check the permissions, the free space and the filesystem type",
                 dir.display()
             )),
         });
@@ -147,7 +157,7 @@ pub(super) struct DiskSpeed {
 
 impl DiskSpeed {
     #[expect(clippy::disallowed_methods, reason = "a subcommand has no Io")]
-    fn measure(dir: &Path) -> io::Result<DiskSpeed> {
+    fn measure(dir: &Path, direct_io: DirectIo) -> io::Result<DiskSpeed> {
         // A broker may be running on this disk, so most of the free space must remain.
         let max_bytes = MAX_TEST_BYTES.min(linux::disk_space(dir)?.bytes_available / 10);
         if max_bytes < CHUNK as u64 {
@@ -155,10 +165,14 @@ impl DiskSpeed {
         }
         // The name is removed before the first write, so that an interrupted test leaves nothing behind.
         let path = dir.join(format!(".corelog-doctor-{}", std::process::id()));
-        File::create_new(&path)?;
-        let file = File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW).open(&path);
+        let buffered = File::create_new(&path)?;
+        let direct = File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW).open(&path);
         std::fs::remove_file(&path)?;
-        let file = file?;
+        let file = match (direct, direct_io) {
+            (_, DirectIo::Off) => buffered,
+            (Err(error), DirectIo::Auto) if error.raw_os_error() == Some(libc::EINVAL) => buffered,
+            (direct, _) => direct?,
+        };
 
         // Some devices compress or skip zeros.
         let mut memory = vec![0; CHUNK + BLOCK];

@@ -162,7 +162,7 @@ impl Machine {
     /// Returns the findings that do not depend on the real kernel.
     fn findings(&self, flags: &str) -> Vec<Finding> {
         let mut findings = probes::examine(&self.0, &settings(flags), &[]).unwrap();
-        findings.retain(|it| !["io_uring", "locked memory", "clock sync"].contains(&it.check));
+        findings.retain(|it| !["I/O backend", "locked memory", "clock sync"].contains(&it.check));
         findings
     }
 

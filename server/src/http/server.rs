@@ -77,8 +77,17 @@ const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
+/// The HTTP port of a running node.
+#[derive(Debug, Clone)]
+pub struct HttpPort {
+    /// The bound address.
+    pub address: SocketAddr,
+    /// The URL of the web console, if the node serves it.
+    pub console_url: Option<String>,
+}
+
 /// Binds the HTTP port, if there is one, and starts to serve it. `cores` reaches the cores once they have started.
-/// Returns the URL of the console, if the node serves it.
+/// Returns the bound port, if there is one.
 ///
 /// # Errors
 /// If an explicitly configured address cannot be bound, or the runtime cannot be started. If the default address is
@@ -87,7 +96,7 @@ pub fn start(
     settings: &Settings,
     config: &Arc<BrokerConfig>,
     cores: ExternalSender<Message>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<HttpPort>, String> {
     let Some(listener) = listen(settings.http)? else { return Ok(None) };
     let failed = |error: io::Error| format!("Cannot start the HTTP server: {error}.");
     let (runtime, bound) = (runtime::handle().map_err(failed)?, listener.local_addr().map_err(failed)?);
@@ -113,7 +122,7 @@ pub fn start(
         );
     }
     runtime.spawn(Arc::new(server).accept(listener));
-    Ok(url)
+    Ok(Some(HttpPort { address: bound, console_url: url }))
 }
 
 fn listen(wanted: Option<HttpAddress>) -> Result<Option<std::net::TcpListener>, String> {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
@@ -158,6 +159,13 @@ impl Drop for Broker {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Returns the disk space that the files below `path` take.
+pub(crate) fn allocated_bytes(path: &Path) -> u64 {
+    let children = fs::read_dir(path).into_iter().flatten().flatten();
+    path.metadata().map_or(0, |it| it.blocks() * 512)
+        + children.map(|child| allocated_bytes(&child.path())).sum::<u64>()
 }
 
 /// Sends SIGTERM to a broker.

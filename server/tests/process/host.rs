@@ -22,7 +22,7 @@ fn doctor_reads_the_config_file_and_leaves_no_files() {
     let folder = Folder::new("doctor");
     fs::write(folder.path("node.toml"), "data-dir = 'records'\naudit-log = 'audit'").expect("the folder is writable");
     let (status, output) = doctor(&folder, "true", "--config node.toml --disk");
-    assert!(output.contains("PASS  io_uring") && output.contains("records: flush p50"), "{output}");
+    assert!(output.contains("  I/O backend") && output.contains("records: flush p50"), "{output}");
     assert_eq!(status, Some(output.contains("FAIL").into()), "{output}");
     assert_eq!(fs::read_dir(folder.path("")).expect("the folder exists").count(), 1);
 }
@@ -30,8 +30,8 @@ fn doctor_reads_the_config_file_and_leaves_no_files() {
 #[test]
 fn doctor_fails_under_limits_that_prevent_a_start() {
     let folder = Folder::new("doctor-limits");
-    for (limit, line) in [("ulimit -l 64", "FAIL  locked memory"), ("ulimit -n 24", "FAIL  open files")] {
-        let (status, output) = doctor(&folder, limit, "");
+    for (limit, line) in [("ulimit -l 64", "FAIL  I/O backend"), ("ulimit -n 24", "FAIL  open files")] {
+        let (status, output) = doctor(&folder, limit, "--io uring");
         assert!(status == Some(1) && output.contains(line), "{output}");
     }
 }

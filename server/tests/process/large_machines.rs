@@ -1,14 +1,11 @@
 //! Tests the defaults and limits that matter on a machine with many CPUs. Repeating one CPU in `--cores` stands in for
 //! such a machine.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
-use engine::io::linux::inherited_cpus;
+use engine::io::linux::{has_uring_or_skip, inherited_cpus};
 
-use crate::broker::{Broker, Exited, Folder};
+use crate::broker::{Broker, Exited, Folder, allocated_bytes};
 use crate::client::Client;
 
 /// Starts a broker with `shards` shards on one CPU and default sizes. `launcher` is the start of the shell command.
@@ -24,12 +21,6 @@ fn start(folder: &Folder, launcher: &str, shards: usize, flags: &[&str]) -> Resu
 fn assert_refused(started: Result<Broker, Exited>, parts: &[&str]) {
     let exited = started.err().expect("the broker must refuse to start");
     assert!(exited.failed_cleanly() && parts.iter().all(|part| exited.log.contains(part)), "{}", exited.log);
-}
-
-fn allocated_bytes(path: &Path) -> u64 {
-    let children = fs::read_dir(path).into_iter().flatten().flatten();
-    path.metadata().map_or(0, |it| it.blocks() * 512)
-        + children.map(|child| allocated_bytes(&child.path())).sum::<u64>()
 }
 
 #[test]
@@ -82,9 +73,15 @@ fn cores_may_name_a_cpu_outside_the_inherited_mask() {
 
 #[test]
 fn only_the_hard_limit_on_locked_memory_matters() {
+    if !has_uring_or_skip() {
+        return;
+    }
     let folder = Folder::new("memlock");
-    start(&folder, "ulimit -S -l 64; exec", 1, &["--journal", "32MiB"]).expect("the broker raises its soft limit");
-    assert_refused(start(&folder, "ulimit -l 64; exec", 1, &[]), &["64 KiB", "RLIMIT_MEMLOCK"]);
+    let flags = ["--journal", "32MiB", "--io", "uring"];
+    start(&folder, "ulimit -S -l 64; exec", 1, &flags).expect("the broker raises its soft limit");
+    assert_refused(start(&folder, "ulimit -l 64; exec", 1, &flags), &["64 KiB", "RLIMIT_MEMLOCK"]);
+    let broker = start(&folder, "ulimit -l 64; exec", 1, &["--journal", "32MiB", "--io", "auto"]);
+    broker.expect("the broker falls back").await_log("using epoll");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! No test depends on speed. Timeouts exist only to turn a hang into a failure.
 #![expect(clippy::disallowed_methods, reason = "a client of the process has no Io")]
 
+mod backends;
 mod bad_commands;
 mod bad_input;
 mod broker;
@@ -16,6 +17,7 @@ mod cluster;
 mod cluster_commands;
 mod commands;
 mod configuration;
+mod dev;
 mod disk_faults;
 mod explain;
 mod few_descriptors;

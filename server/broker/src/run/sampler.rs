@@ -113,6 +113,7 @@ impl Sampler {
         let (now, previous) = (earlier(0), earlier(1));
         let usage = NodeUsage {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            io_backend: cores.first().map(|core| core.io_backend().to_owned()).unwrap_or_default(),
             start_time_ms: self.config.shared.start_time_ms.get().copied().unwrap_or(0),
             rejects_writes: cores.iter().any(|core| core.is_unready.get() != 0),
             ..now.usage(earlier(RATE_INTERVALS), earlier(DURATION_INTERVALS))

@@ -169,6 +169,8 @@ pub struct TopicUsage {
 pub struct NodeUsage {
     /// The release of Corelog.
     pub version: String,
+    /// The kernel interface that the broker uses for I/O: `io_uring` or `epoll`.
+    pub io_backend: String,
     /// When the broker started, in milliseconds since the Unix epoch.
     pub start_time_ms: i64,
     /// The traffic of the broker's clients.

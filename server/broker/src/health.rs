@@ -13,7 +13,7 @@ use crate::limits::CORE_STALL_TIMEOUT;
 
 /// Returns true if clients can connect and produce.
 pub fn is_ready(shared: &SharedState) -> bool {
-    let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
+    let listens = shared.listening.load(Ordering::Acquire) && !shared.stopping.load(Ordering::Acquire);
     listens && shared.core_stats().iter().all(|core| core.is_unready.get() == 0)
 }
 
@@ -41,12 +41,12 @@ mod tests {
         let (shared, core) = (SharedState::default(), Arc::new(CoreStats::default()));
         shared.stats.lock().expect("the stats lock is not poisoned").insert(0, core.clone());
         assert!(!is_ready(&shared), "not ready before listening");
-        shared.listening.store(true, Ordering::Relaxed);
+        shared.listening.store(true, Ordering::Release);
         assert!(is_ready(&shared));
         core.is_unready.set(1);
         assert!(!is_ready(&shared), "not ready with a full disk");
         core.is_unready.set(0);
-        shared.stopping.store(true, Ordering::Relaxed);
+        shared.stopping.store(true, Ordering::Release);
         assert!(!is_ready(&shared), "not ready during shutdown");
     }
 

@@ -204,7 +204,7 @@ async fn serve_until_stopped(
         }
         shared.set_image(broker.image().share());
         broker.core.link_identity().into_iter().for_each(|identity| _ = shared.link_identity.set(identity));
-        shared.listening.store(true, Ordering::Relaxed);
+        shared.listening.store(true, Ordering::Release);
         ready(&broker.image().cluster_id, &addresses);
         future::pending::<Result<(), FatalError>>().await
     };
@@ -217,10 +217,10 @@ async fn serve_until_stopped(
     if broker.image().broker_values(broker.settings()).boolean("controlled.shutdown.enable") {
         broker.core.controlled_shutdown().await;
     }
-    shared.stopping.store(true, Ordering::Relaxed);
+    shared.stopping.store(true, Ordering::Release);
     close(&broker, &connections);
     let is_clean = broker.core.stop().await;
-    shared.stopped.store(true, Ordering::Relaxed);
+    shared.stopped.store(true, Ordering::Release);
     if !is_clean {
         return Err(FatalError::UncleanShutdown);
     }
@@ -251,7 +251,7 @@ async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Fat
 
 /// Waits until another core sets `flag`. Polls infrequently, since shutdown is not latency-sensitive.
 async fn wait_for(core: &Core, flag: &AtomicBool) {
-    while !flag.load(Ordering::Relaxed) {
+    while !flag.load(Ordering::Acquire) {
         core.io().sleep(limits::REAPER_INTERVAL).await;
     }
 }

@@ -76,7 +76,7 @@ impl LocalNode {
 
     /// Returns true once the cores accept connections. Before that, they must not get any message.
     pub(crate) fn is_serving(&self) -> bool {
-        self.config.shared.listening.load(Ordering::Relaxed)
+        self.config.shared.listening.load(Ordering::Acquire)
     }
 
     /// Makes core 0 publish the current metadata soon.

@@ -26,7 +26,7 @@ pub(super) async fn admit(broker: &Broker, stream: &Stream, node: i32) -> Option
 
 fn check(broker: &Broker, caller: &Caller, node: i32) -> Result<Accepted, Admission> {
     let (listeners, id, name) = (&broker.config.security.listeners, broker.node_id(), &caller.listener);
-    if !broker.config.shared.listening.load(Ordering::Relaxed) || broker.is_stopping() {
+    if !broker.config.shared.listening.load(Ordering::Acquire) || broker.is_stopping() {
         return Err(Admission::Unavailable(format!("Broker {id} is starting or stopping")));
     }
     if node != id && !broker.image().brokers.contains_key(&node) {

@@ -74,7 +74,7 @@ struct Sampler {
 
 impl Sampler {
     fn run(mut self) {
-        while !self.config.shared.listening.load(Ordering::Relaxed) {
+        while !self.config.shared.listening.load(Ordering::Acquire) {
             std::thread::park_timeout(STARTUP_POLL);
         }
         loop {

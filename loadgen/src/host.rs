@@ -102,12 +102,17 @@ impl Machine {
         let field = |path, name| {
             Some(read(path)?.lines().find(|line| line.starts_with(name))?.split_once(':')?.1.trim().to_owned())
         };
+        // On AArch64, the kernel gives only the numbers of the maker and the model.
+        let arm_cpu = || {
+            let implementer = field("/proc/cpuinfo", "CPU implementer")?;
+            Some(format!("ARM implementer {implementer}, part {}", field("/proc/cpuinfo", "CPU part")?))
+        };
         let kibibytes = |text: String| text.strip_suffix(" kB")?.parse::<u64>().ok();
         let mut disks: Vec<_> = entries("/sys/block").filter_map(|disk| describe_disk(&disk)).collect();
         disks.sort();
         Machine {
             kernel: read("/proc/sys/kernel/osrelease"),
-            cpu: field("/proc/cpuinfo", "model name"),
+            cpu: field("/proc/cpuinfo", "model name").or_else(arm_cpu),
             cpus: std::thread::available_parallelism().ok().map(usize::from),
             cpu_governor: read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
             memory_bytes: field("/proc/meminfo", "MemTotal").and_then(kibibytes).map(|size| size << 10),

@@ -17,8 +17,8 @@ use mimalloc::MiMalloc;
 /// A new mapping costs one page fault per 4 KiB, so the threshold is high enough that buffer pools and ordinary
 /// requests stay below it.
 const MMAP_THRESHOLD: usize = 2 << 20;
-/// Page size in bytes, which is the alignment that `mmap` guarantees.
-const PAGE: usize = 4096;
+/// The smallest page size of Linux in bytes. `mmap` guarantees at least this alignment.
+const MIN_PAGE_BYTES: usize = 4096;
 
 /// The global allocator of the broker.
 pub struct Allocator;
@@ -66,7 +66,7 @@ pub fn release_free_memory() {
 }
 
 fn is_mapped(layout: Layout) -> bool {
-    layout.size() > MMAP_THRESHOLD && layout.align() <= PAGE
+    layout.size() > MMAP_THRESHOLD && layout.align() <= MIN_PAGE_BYTES
 }
 
 /// Creates a zero-filled anonymous mapping of `size` bytes. Returns null if out of memory.
@@ -153,13 +153,9 @@ mod tests {
     static TEST_LOCK: Mutex<()> = Mutex::new(());
 
     fn resident_bytes() -> usize {
-        let statm = std::fs::read_to_string("/proc/self/statm").expect("/proc/self/statm is readable");
-        statm
-            .split(' ')
-            .nth(1)
-            .and_then(|pages| pages.parse::<usize>().ok())
-            .expect("the second field of statm is a page count")
-            * PAGE
+        let status = std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");
+        let kibibytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB"));
+        kibibytes.and_then(|text| text.parse::<usize>().ok()).expect("the status has the resident size") << 10
     }
 
     /// Allocates and fills `sizes[0]` bytes, then reallocates to each further size and checks the contents.

@@ -177,9 +177,8 @@ pub(super) async fn find_metadata<'a>(
             _ => {}
         }
     }
-    match (with_metadata, with_records) {
+    match (with_metadata.map(PathBuf::as_path).or(replacement), with_records) {
         (Some(data_dir), _) => Ok(data_dir),
-        (None, _) if let Some(replacement) = replacement => Ok(replacement),
         (None, Some(data_dir)) => Err(StartError(format!(
             "the data directory {} holds records but no metadata log (subdirectory @metadata). If @metadata is in \
              another data directory, add that one with --data-dir. Otherwise, restore an up-to-date copy of \

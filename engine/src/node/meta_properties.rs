@@ -355,9 +355,13 @@ async fn read_text(io: &Io, dir: &Path) -> io::Result<String> {
 
 async fn read(io: &Io, dir: &Path) -> Found {
     match read_text(io, dir).await {
-        Ok(text) if let Some(found) = MetaProperties::parse(&text) => Found::Own(found),
-        Ok(text) if let Ok(Some(found)) = KafkaProperties::parse(&text) => Found::Kafka(found),
-        Ok(_) => {
+        Ok(text) => {
+            if let Some(found) = MetaProperties::parse(&text) {
+                return Found::Own(found);
+            }
+            if let Ok(Some(found)) = KafkaProperties::parse(&text) {
+                return Found::Kafka(found);
+            }
             tracing::warn!(
                 "the file {}/{NAME} is corrupt and will be rewritten with this node's id and cluster id",
                 dir.display()

@@ -48,11 +48,11 @@ pub(super) fn check_broker_config(name: &str) -> Result<(), String> {
             format!("{name} is not a broker config; use the flag --{flag}.")
         }
         Some(other) => format!("Unknown broker config name: {name}. Did you mean {other}?"),
-        // A setting without its `=` is split at a later one, so the rest of the "name" may be a secret.
-        None if let Some((first, _)) = name.split_once([' ', '\t', ':']) => {
-            format!("The setting that starts with {first} is not of the form NAME=VALUE.")
-        }
-        None => format!("Unknown broker config name: {name}. The configuration reference lists the valid names."),
+        None => match name.split_once([' ', '\t', ':']) {
+            // A setting without its `=` is split at a later one, so the rest of the "name" may be a secret.
+            Some((first, _)) => format!("The setting that starts with {first} is not of the form NAME=VALUE."),
+            None => format!("Unknown broker config name: {name}. The configuration reference lists the valid names."),
+        },
     })
 }
 

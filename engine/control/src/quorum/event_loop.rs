@@ -205,12 +205,14 @@ impl<'a> EventLoop<'a> {
                     Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
                         self.on_other_cluster_epoch(from, message, &mut components).await?
                     }
-                    Event::Message(_, Message::Raft(RaftMessage(message), stored), _)
-                        if let Some(lost) = components.voter.lost_entry(&message, stored) =>
-                    {
-                        return self.on_restored_disk(components.voter.log(), lost).await;
+                    event => {
+                        if let Event::Message(_, Message::Raft(RaftMessage(message), stored), _) = &event
+                            && let Some(lost) = components.voter.lost_entry(message, *stored)
+                        {
+                            return self.on_restored_disk(components.voter.log(), lost).await;
+                        }
+                        self.handle_event(event, &mut components)?
                     }
-                    event => self.handle_event(event, &mut components)?,
                 }
             }
             components.voter.tick();

@@ -106,17 +106,18 @@ impl<'a> Nemesis<'a> {
                 "full disks"
             }
             _ if self.has_lost_disk || !self.clients.loses_disks || !self.wait_until_in_sync() => return,
-            _ if let Some(copied) = self.copied.take() => {
-                world.crash(copied.broker, CrashKind::Kill);
-                copied.restore_disk_copy();
-                (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
-                "restored disks"
-            }
             _ => {
-                world.crash(one.broker, CrashKind::Kill);
-                one.lose_disk();
-                (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
-                "lost disks"
+                self.has_lost_disk = true;
+                self.crashes += 1;
+                if let Some(copied) = self.copied.take() {
+                    world.crash(copied.broker, CrashKind::Kill);
+                    copied.restore_disk_copy();
+                    "restored disks"
+                } else {
+                    world.crash(one.broker, CrashKind::Kill);
+                    one.lose_disk();
+                    "lost disks"
+                }
             }
         };
         tracing::info!(one = one.node_id, other = other.node_id, "injecting fault: {name}");

@@ -87,12 +87,13 @@ fn manifest(package: &str) -> String {
     std::fs::read_to_string(root().join(package).join("Cargo.toml")).expect("a package has a manifest")
 }
 
-/// Returns the folder of each package in the workspace, except this one.
+/// Returns the folder of each package in the workspace, except the two that have only tests.
 fn packages() -> Vec<String> {
     let manifest = manifest("");
     let (_, rest) = manifest.split_once("\nmembers = [").expect("the workspace lists its members");
     let (list, _) = rest.split_once(']').expect("the list ends");
-    let packages: Vec<_> = list.split('"').skip(1).step_by(2).filter(|it| *it != "engine/tidy").collect();
+    let members = list.split('"').skip(1).step_by(2);
+    let packages: Vec<_> = members.filter(|it| !["engine/loom", "engine/tidy"].contains(it)).collect();
     assert!(packages.len() > 10, "the members were not recognized: {packages:?}");
     packages.into_iter().map(str::to_owned).collect()
 }

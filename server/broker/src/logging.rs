@@ -17,10 +17,10 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
 use engine::io::linux;
+use tracing::subscriber::set_global_default;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt, reload};
 
 pub use self::levels::{LevelControl, LogLevels, NOTICE_TARGET, ROOT_LOGGER, parse_level};
@@ -77,10 +77,12 @@ pub fn start(LogSettings { format, levels }: LogSettings) -> LevelControl {
     let (filter, handle) = reload::Layer::new(levels.filter());
     let subscriber = tracing_subscriber::registry().with(filter);
     let output = fmt::layer().with_writer(QueueWriter(Level::INFO));
-    match is_json {
-        true => subscriber.with(output.event_format(json::JsonFormat)).init(),
-        false => subscriber.with(output.with_ansi(io::IsTerminal::is_terminal(&io::stderr()))).init(),
-    }
+    // `init` would also forward the `log` crate's lines, but only in builds where another package enables that feature.
+    let installed = match is_json {
+        true => set_global_default(subscriber.with(output.event_format(json::JsonFormat))),
+        false => set_global_default(subscriber.with(output.with_ansi(io::IsTerminal::is_terminal(&io::stderr())))),
+    };
+    installed.expect("logging is started only once");
     tracing::info!(target: NOTICE_TARGET, pid = std::process::id(), "Corelog {}", env!("CARGO_PKG_VERSION"));
     LevelControl::new(levels, handle)
 }

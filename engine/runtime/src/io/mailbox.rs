@@ -7,6 +7,8 @@
 //! In production, the sender appends a message directly to the receiver's `ready` queue, which has no lock. In
 //! simulation, the message first waits in a `staged` queue, so that the simulator can pick the delay and order from
 //! its seed.
+//!
+//! The tests in `engine/loom` compile this file, with a stand-in for each import.
 
 use std::sync::Arc;
 use std::task::Poll;

@@ -5,12 +5,17 @@
 //!
 //! Invariant: if a core announces that it will sleep and then finds no queued waker, the next core that queues one
 //! signals it. Each side writes its own flag, issues a full fence and reads the other's flag, so at least one side sees
-//! the other.
+//! the other. The tests in `engine/loom` compile this file and check the invariant.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+#[cfg(not(loom))]
+use std::sync;
 use std::task::Waker;
+
+#[cfg(loom)]
+use loom::sync;
+use sync::atomic::{AtomicBool, Ordering, fence};
+use sync::{Mutex, MutexGuard};
 
 use crate::io::system;
 
@@ -39,7 +44,7 @@ impl RemoteWaker {
         self.event.try_clone()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Vec<Waker>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<Vec<Waker>>> {
         self.wakers.lock().expect("the remote waker mutex must not be poisoned")
     }
 

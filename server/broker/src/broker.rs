@@ -61,8 +61,8 @@ pub struct BrokerConfig {
 /// Node-wide state that all cores access directly, through atomics and locks. Otherwise, cores normally communicate by
 /// messages.
 ///
-/// `listening`, `stopping` and `stopped` are stored with `Release` and loaded with `Acquire`, because a reader relies on
-/// what preceded them. For example, `link_identity` is set before `listening`.
+/// `listening`, `stopping` and `stopped` are stored with `Release` and loaded with `Acquire`, because a reader relies
+/// on what preceded them. For example, `link_identity` is set before `listening`.
 #[derive(Debug, Default)]
 pub struct SharedState {
     /// Number of open client connections across all cores.

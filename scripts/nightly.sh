@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
 # A step that cannot run fails. `faults` and `deploy` need root, and `advisories` needs access to github.com.
+# `aarch64` needs micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -11,7 +12,7 @@
 #   HTTP_REQUESTS  generated requests to the HTTP API (10000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
-#   BROKER         existing broker binary for flink, burrow, power-cut and large-machines (a new release build)
+#   BROKER         existing broker binary for flink, burrow and the emulated x86-64 machines (a new release build)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -20,7 +21,7 @@ export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
   large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines
-  many-cpus no-io-uring epoll log-cleanup cli deploy soak)
+  old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -35,7 +36,7 @@ cargo_test() {
 }
 # Installs the tools that power-cut.py needs, and sets PYTHON and BROKER.
 prepare_emulator() {
-  install_missing qemu-system-x86_64:qemu-system-x86 busybox:busybox-static strip:binutils cpio:cpio depmod:kmod \
+  install_missing qemu-system-x86_64:qemu-system-x86 gcc:gcc strip:binutils cpio:cpio depmod:kmod \
     xz:xz-utils mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs python3:python3-venv
   source scripts/lib/python-client.sh
   [ -n "${BROKER:-}" ] || { build_release; BROKER=${CARGO_TARGET_DIR:-target}/release/corelog; }
@@ -100,6 +101,23 @@ step_large_machines() {
   emulate 0 --cuts 0 --cpus 16 -- || failed=1
   # Two hardware threads per physical core. The console shows the CPUs that the broker chose.
   emulate 0 --cuts 0 --cpus 16,sockets=2,cores=4,threads=2 --console || failed=1
+  return $failed
+}
+# This kernel is too old for the io_uring backend, so the broker must choose epoll by itself.
+step_old_kernel() { prepare_emulator; emulate 0 --cuts 3 --restart --kernel 5.10; }
+step_aarch64() {
+  local failed=0 arm_broker
+  prepare_emulator
+  install_missing aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc:libc6-dev-arm64-cross \
+    qemu-aarch64:qemu-user qemu-system-aarch64:qemu-system-arm
+  scripts/check/aarch64.sh | tee "$STEP_DIR/aarch64.log"
+  arm_broker=$(tail -n 1 "$STEP_DIR/aarch64.log")
+  # The x86-64 broker and the AArch64 broker take turns on one disk.
+  for io in uring epoll; do
+    local flags=(--memory 512MiB --journal 32MiB --io "$io")
+    emulate 0 "$arm_broker" --cuts 3 --restart -- "${flags[@]}" || failed=1
+    emulate 0 "$arm_broker" --cuts 3 --restart --kernel 6.12 --pages-16k -- "${flags[@]}" || failed=1
+  done
   return $failed
 }
 step_many_cpus() {

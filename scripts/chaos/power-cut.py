@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Cut the power of a broker that runs on a real kernel and filesystem, and check that nothing acknowledged is lost.
 
-    power-cut.py path/to/corelog [--fs xfs] [--sector 4096] [--kernel 6.12] [--cpus 8] [--cuts 10] [-- BROKER FLAGS]
+    power-cut.py path/to/corelog... [--fs xfs] [--sector 4096] [--kernel 6.12] [--cpus 8] [--cuts 10] [-- BROKER FLAGS]
 
 kill -9 leaves the page cache and the disk's write cache intact, so it cannot find a missing flush. Here the broker runs
 as an ordinary user in an emulated machine with Debian's kernel. This program serves the disk, which has a
@@ -9,10 +9,14 @@ volatile write cache: at a cut, each sector written since the last flush keeps a
 --ignore-flushes is the control: the disk ignores flushes just before each cut, so that run must exit with status 3.
 The broker flags default to a small memory and journal size. A bare -- selects the broker's own defaults.
 
+Each binary gets a machine of its architecture, x86-64 or AArch64. Several binaries take turns on the same disk, one
+after each cut, so that each must recover the data of the other.
+
 Exit status: 0 if the run passed, 3 if data was lost or corrupt after a cut, 1 or 2 for any other failure.
 
-Needs confluent-kafka and the Debian 12 packages qemu-system-x86, busybox-static, binutils, cpio, kmod and xz-utils,
-plus e2fsprogs, xfsprogs or btrfs-progs. Kernels are downloaded once, into ~/.cache/power-cut.
+Needs confluent-kafka and the Debian 12 packages qemu-system-x86, binutils, cpio, kmod and xz-utils,
+plus e2fsprogs, xfsprogs or btrfs-progs. AArch64 needs qemu-system-arm and gcc-aarch64-linux-gnu. The guest's kernel and
+BusyBox are downloaded once, into ~/.cache/power-cut.
 """
 import argparse
 import glob
@@ -30,6 +34,7 @@ import sys
 import tempfile
 import threading
 import time
+import typing
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -40,6 +45,21 @@ PASSED, FAILED, DATA_LOST = 0, 1, 3
 DATA_LOSS_MESSAGE = re.compile(
     r"records may be lost|lost (the )?records|copies are corrupt|journal is corrupt|found corrupt|checksum mismatch"
     r"|EXT4-fs error|error loading journal|Structure needs cleaning")
+# The Debian release that has each kernel.
+SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie", "6.18": "trixie-backports"}
+
+
+class Architecture(typing.NamedTuple):
+    debian_name: str
+    gnu_name: str
+    qemu_machine: str
+    cpu_model: str
+    console: str
+
+
+# By the machine number in an ELF header.
+ARCHITECTURES = {62: Architecture("amd64", "x86_64", "pc", "Westmere", "ttyS0"),
+                 183: Architecture("arm64", "aarch64", "virt,gic-version=3", "neoverse-n1", "ttyAMA0")}
 
 
 def sh(command, **options):
@@ -113,42 +133,52 @@ class Disk:
         self.unflushed.clear()
 
 
-class Machine:
-    def __init__(self, args, work):
-        self.args, self.work, self.process = args, work, None
+class Guest:
+    """The kernel and the initramfs that run one broker binary."""
+
+    def __init__(self, args, broker, directory):
+        self.args, self.broker, self.initramfs = args, broker, f"{directory}/initramfs"
+        with open(broker, "rb") as binary:
+            self.architecture = ARCHITECTURES[struct.unpack("<18xH", binary.read(20))[0]]
         self.kernel = self.download_kernel()
-        self.build_initramfs()
-        make = {"ext4": "mkfs.ext4 -q -b 4096", "xfs": f"mkfs.xfs -q -s size={args.sector}",
-                "btrfs": "mkfs.btrfs -q"}[args.fs]
-        sh(f"truncate -s {DISK_BYTES} disk && {make} disk", cwd=work)
-        self.disk = Disk(f"{work}/disk", args.sector)
+        self.build_initramfs(f"{directory}/root")
 
     def download_kernel(self):
-        root = os.path.expanduser(f"~/.cache/power-cut/{self.args.kernel}")
+        version, architecture = self.args.kernel, self.architecture.debian_name
+        flavour = "arm64-16k" if self.args.pages_16k and architecture == "arm64" else f"cloud-{architecture}"
+        root = os.path.expanduser(f"~/.cache/power-cut/{version}-{flavour}")
         if not glob.glob(f"{root}/lib/modules/*/modules.dep"):
-            os.makedirs(root, exist_ok=True)
-            env = dict(os.environ)
-            if self.args.kernel not in ("6.1", "6.12"):
-                # Debian 13's backports, from the configured mirror, in a private package list
-                mirror = sh("apt-get indextargets --format '$(REPO_URI)' 'Label: Debian'").split()[0]
-                sh(f"mkdir -p lists/partial && echo 'deb {mirror} trixie-backports main' > sources.list", cwd=root)
-                with open(f"{root}/apt.conf", "w") as conf:
-                    conf.write(f'Dir::Etc::sourcelist "{root}/sources.list"; Dir::Etc::sourceparts "-"; '
-                               f'Dir::State::lists "{root}/lists";')
-                env["APT_CONFIG"] = conf.name
-                sh("apt-get -qq update 2>&1", env=env)
-            package = sh(f"apt-cache pkgnames linux-image-{self.args.kernel}. "
-                         "| grep 'cloud-amd64$' | sort -V | tail -1", env=env).strip()
-            sh(f"apt-get -qq download {package} 2>&1 && dpkg -x *.deb . "
+            # A private package list from the configured mirror leaves this machine's own list alone.
+            shutil.rmtree(root, ignore_errors=True)
+            os.makedirs(f"{root}/lists/partial")
+            mirror = sh("apt-get indextargets --format '$(REPO_URI)' 'Label: Debian'").split()[0]
+            with open(f"{root}/sources.list", "w") as sources:
+                for suite in {SUITES[version], SUITES[version].removesuffix("-backports")}:
+                    sources.write(f"deb [target=Packages] {mirror} {suite} main\n")
+            with open(f"{root}/apt.conf", "w") as conf:
+                conf.write(f'Dir::Etc::sourcelist "{root}/sources.list"; Dir::Etc::sourceparts "-"; '
+                           f'Dir::State::lists "{root}/lists"; Dir::State::status "/dev/null"; Dir::Cache "{root}"; '
+                           f'APT::Architecture "{architecture}"; APT::Architectures "{architecture}";')
+            env = os.environ | {"APT_CONFIG": conf.name}
+            sh("apt-get -qq update 2>&1", env=env)
+            package = sh(f"apt-cache pkgnames linux-image-{version}. | grep -- '-{flavour}$' | sort -V | tail -1",
+                         env=env).strip()
+            if not package:
+                sys.exit(f"Debian {SUITES[version]} has no Linux {version} of the flavour {flavour}")
+            sh(f"apt-get -qq download {package} busybox-static 2>&1 && dpkg -x linux-*.deb . "
+               "&& dpkg -x busybox-*.deb busybox && rm -r *.deb lists "
                "&& ([ -d lib ] || ln -s usr/lib lib) && depmod -b . $(ls lib/modules)", cwd=root, env=env)
         return root
 
-    def build_initramfs(self):
-        args, root = self.args, f"{self.work}/root"
-        sh(f"mkdir -p {root} && cd {root} && mkdir bin dev proc sys data etc modules && cp /bin/busybox bin/")
-        sh(f"strip -g -o {root}/bin/corelog {args.broker}")
-        for library in re.findall(r"/\S+", sh(f"ldd {args.broker} || true")):
-            sh(f"cp -L --parents {library} {root}")
+    def build_initramfs(self, root):
+        args, tools = self.args, f"{self.architecture.gnu_name}-linux-gnu"
+        sh(f"mkdir -p {root} && cd {root} && mkdir bin dev proc sys data etc lib modules "
+           f"&& cp $(find {self.kernel}/busybox -type f -path '*/bin/busybox') bin/")
+        sh(f"{tools}-strip -g -o {root}/bin/corelog {self.broker}")
+        headers = sh(f"readelf --program-headers --dynamic {self.broker}")
+        loaders = re.findall(r"interpreter: (\S+)]", headers)
+        for library in loaders + [f"/lib/{name}" for name in re.findall(r"Shared library: \[(\S+)]", headers)]:
+            sh(f"install -D $({tools}-gcc -print-file-name={os.path.basename(library)}) {root}{library}")
         needed = sh(f"modprobe -d {self.kernel} -S $(ls {self.kernel}/lib/modules) -a --show-depends "
                     f"virtio_pci virtio_net virtio_blk virtio_scsi sd_mod {args.fs}")
         for number, module in enumerate(dict.fromkeys(re.findall(r"insmod (\S+)", needed))):
@@ -162,15 +192,28 @@ ip link set lo up; ip addr add 10.0.2.15/24 dev eth0; ip link set eth0 up
 until [ -b /dev/[sv]da ]; do sleep 0.1; done
 mount -t {args.fs} /dev/[sv]da /data || poweroff -f
 echo broker:x:1000:1000::/data:/bin/sh >/etc/passwd; chown 1000 /data
-ulimit -n 65536; ulimit -l {args.memlock}; echo "Linux $(uname -r), FUA $(cat /sys/block/[sv]da/queue/fua)"
+ulimit -n 65536; ulimit -l {args.memlock}
+echo "Linux $(uname -rm), $(grep -m1 KernelPageSize /proc/self/smaps | tr -s ' '), FUA $(cat /sys/block/?da/queue/fua)"
+(read -r request </dev/console && killall corelog) &
 su broker -c 'corelog --data-dir /data/corelog --listen 0.0.0.0:9092 \
   --advertise 127.0.0.1:{args.port} --insecure {" ".join(args.flags)}'
 echo "broker exited with $?"; poweroff -f
 """)
         sh("chmod 755 . init && find . | cpio -o -H newc --quiet > ../initramfs", cwd=root)
 
-    def boot(self, attempts=4):
-        args = self.args
+
+class Machine:
+    def __init__(self, args, work):
+        self.args, self.work, self.process = args, work, None
+        self.guests = [Guest(args, broker, f"{work}/guest-{number}") for number, broker in enumerate(args.brokers)]
+        make = {"ext4": "mkfs.ext4 -q -b 4096", "xfs": f"mkfs.xfs -q -s size={args.sector}",
+                "btrfs": "mkfs.btrfs -q"}[args.fs]
+        sh(f"truncate -s {DISK_BYTES} disk && {make} disk", cwd=work)
+        self.disk = Disk(f"{work}/disk", args.sector)
+
+    def boot(self, turn, attempts=4):
+        args, guest = self.args, self.guests[turn % len(self.guests)]
+        architecture = guest.architecture
         # Not NVMe: qemu 7.2's model advertises FUA and then ignores it, which loses the writes of a correct program.
         # One emulator thread: with several, the guest kernel sometimes crashes while it boots.
         device = "scsi-hd,dpofua=on" if args.fua else "virtio-blk-pci"
@@ -178,16 +221,17 @@ echo "broker exited with $?"; poweroff -f
         start = console.tell()
         self.disk.power_on()
         self.process = subprocess.Popen(
-            ["qemu-system-x86_64", "-accel", "tcg,thread=single", "-cpu", args.cpu_model, "-smp", args.cpus,
+            [f"qemu-system-{architecture.gnu_name}", "-machine", architecture.qemu_machine,
+             "-accel", "tcg,thread=single", "-cpu", args.cpu_model or architecture.cpu_model, "-smp", args.cpus,
              "-m", "4096", "-nodefaults", "-display", "none", "-serial", "stdio", "-no-reboot",
-             "-kernel", glob.glob(f"{self.kernel}/boot/vmlinuz*")[0], "-initrd", "initramfs",
-             "-append", f"console=ttyS0 quiet panic=-1 mitigations=off {args.boot}",
+             "-kernel", glob.glob(f"{guest.kernel}/boot/vmlinuz*")[0], "-initrd", guest.initramfs,
+             "-append", f"console={architecture.console} quiet panic=-1 mitigations=off {args.boot}",
              "-drive", "file=nbd+unix:///?socket=disk.socket,format=raw,if=none,id=disk",
              "-device", "virtio-scsi-pci",
              "-device", f"{device},drive=disk,logical_block_size={args.sector},physical_block_size={args.sector}",
              "-netdev", f"user,id=net,restrict=on,hostfwd=tcp:127.0.0.1:{args.port}-:9092",
              "-device", "virtio-net-pci,netdev=net,romfile="],
-            cwd=self.work, stdin=subprocess.DEVNULL,
+            cwd=self.work, stdin=subprocess.PIPE,
             stdout=console, stderr=subprocess.STDOUT)
         try:
             self.wait_until(self.responds, "the broker did not start")
@@ -199,7 +243,7 @@ echo "broker exited with $?"; poweroff -f
                 raise
             print("the guest kernel crashed before the broker was started; booting again")
             self.cut_power()
-            self.boot(attempts - 1)
+            self.boot(turn, attempts - 1)
 
     def responds(self):
         try:
@@ -222,6 +266,18 @@ echo "broker exited with $?"; poweroff -f
         self.process.kill()
         self.process.wait()
         self.disk.lose_cache()
+
+    def stop_broker(self):
+        """Sends SIGTERM to the broker, and requires a clean exit. The machine then switches itself off."""
+        start = os.path.getsize(f"{self.work}/console")
+        try:
+            self.process.communicate(b"stop\n", 180)
+        except subprocess.TimeoutExpired:
+            raise RuntimeError("the broker did not stop") from None
+        self.disk.lose_cache()
+        with open(f"{self.work}/console", "rb") as console:
+            if b"broker exited with 0" not in console.read()[start:]:
+                raise RuntimeError("the broker did not stop cleanly")
 
 
 class Load:
@@ -294,7 +350,7 @@ class Load:
 def run(args, machine):
     client = {"bootstrap.servers": f"127.0.0.1:{args.port}", "reconnect.backoff.max.ms": 300, "log_level": 0,
               "socket.connection.setup.timeout.ms": 3000}
-    machine.boot()
+    machine.boot(0)
     admin = AdminClient(client)
     topic = NewTopic(TOPIC, PARTITIONS, 1, config={"segment.bytes": "2097152"})
     admin.create_topics([topic])[TOPIC].result(120)
@@ -309,10 +365,13 @@ def run(args, machine):
         time.sleep(0.2)
         machine.cut_power()
         machine.disk.ignore_flushes = False
-        machine.boot()
+        machine.boot(cut + 1)
     load.stopping = True
     for thread in load.threads:
         thread.join(120)
+    if args.restart:
+        machine.stop_broker()
+        machine.boot(cut + 1)
     lost, wrong = load.check()
     megabytes = sum(int(key.split()[0]) for key in load.acknowledged) // 10**6
     print(f"{cut} cuts, {machine.disk.reverted} sectors reverted; "
@@ -325,16 +384,18 @@ def run(args, machine):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("broker", type=os.path.abspath)
+    parser.add_argument("brokers", nargs="+", type=os.path.abspath)
     parser.add_argument("--fs", choices=["ext4", "xfs", "btrfs"], default="ext4")
     parser.add_argument("--sector", type=int, choices=[512, 4096], default=512)
     parser.add_argument("--fua", action="store_true", help="a disk that advertises FUA (qemu implements it as a flush)")
-    parser.add_argument("--kernel", choices=["6.1", "6.12", "6.18"], default="6.1")
+    parser.add_argument("--kernel", choices=SUITES, default="6.1")
+    parser.add_argument("--pages-16k", action="store_true", help="on AArch64, use 16 KiB pages; needs --kernel 6.12")
     parser.add_argument("--cpus", default="2", help="as for qemu's -smp")
-    parser.add_argument("--cpu-model", default="Westmere", help="as for qemu's -cpu")
+    parser.add_argument("--cpu-model", help="as for qemu's -cpu")
     parser.add_argument("--boot", default="", help="more kernel parameters, such as isolcpus=2,3")
     parser.add_argument("--memlock", default="8192", help="RLIMIT_MEMLOCK in KiB")
     parser.add_argument("--cuts", type=int, default=10)
+    parser.add_argument("--restart", action="store_true", help="also stop and start the broker before the final read")
     parser.add_argument("--port", type=int, default=28092)
     parser.add_argument("--ignore-flushes", action="store_true")
     parser.add_argument("--console", action="store_true", help="print the machine's console even if the run passes")

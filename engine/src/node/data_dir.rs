@@ -250,7 +250,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
     let file = io.open(&path, OpenMode::Create).await.map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::NotADirectory => "--data-dir must name a directory",
-            _ => "the data directory must be writable and on a filesystem with direct I/O (ext4, XFS)",
+            _ => "the data directory must be writable and on a supported filesystem",
         };
         StartError::io(format!("lock file {} cannot be opened", path.display()))(error).with_remedy(hint)
     })?;

@@ -1,7 +1,6 @@
 //! Tests the broker without io_uring and without direct I/O.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -9,6 +8,7 @@ use engine::io::linux::has_uring_or_skip;
 
 use crate::broker::{Broker, Folder, command};
 use crate::client::Client;
+use crate::metrics::{get, http_address};
 
 const LISTEN: [&str; 4] = ["--listen", "127.0.0.1:0", "--http", "off"];
 /// The seccomp actions of a container engine's default profile, and of systemd's `SystemCallFilter=`.
@@ -47,16 +47,6 @@ fn assert_serves(broker: &Broker) {
     assert_eq!(client.consume().expect("the broker responds"), [b"one"]);
 }
 
-fn metrics(broker: &Broker) -> String {
-    let log = broker.log();
-    let address = log.split_once("metrics on http://").and_then(|(_, rest)| rest.split_once('/'));
-    let mut stream = TcpStream::connect(address.expect("the log has the address").0).expect("the port is open");
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("the request is sent");
-    let mut page = String::new();
-    stream.read_to_string(&mut page).expect("the page is text");
-    page
-}
-
 #[test]
 fn broker_falls_back_to_epoll_if_any_io_uring_call_is_blocked() {
     for calls in [&URING_CALLS[..], &URING_CALLS[1..2], &URING_CALLS[2..]] {
@@ -65,7 +55,8 @@ fn broker_falls_back_to_epoll_if_any_io_uring_call_is_blocked() {
         let command = block(&mut command, calls, REFUSE).args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
         let broker = Broker::spawn(&folder, command).expect("the broker starts");
         assert_serves(&broker);
-        assert!(metrics(&broker).contains("corelog_io_backend_info{backend=\"epoll\"} 1"));
+        let (_, metrics) = get(http_address(&broker.log()), "/metrics");
+        assert!(metrics.contains("corelog_io_backend_info{backend=\"epoll\"} 1"));
         let exited = broker.stop();
         assert!(exited.status.success(), "{}", exited.log);
         assert!(exited.log.matches("using epoll").count() == 1 && exited.log.contains("--security-opt"), "{exited:?}");

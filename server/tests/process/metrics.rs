@@ -239,3 +239,14 @@ fn default_http_port_in_use_only_warns() {
     drop(occupied);
     assert!(broker.stop().status.success());
 }
+
+#[test]
+fn idle_single_node_reports_no_queued_controller_request() {
+    let folder = Folder::new("controller-queue");
+    let flags = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+    let broker = Broker::spawn(&folder, command(&folder).args(flags)).expect("the broker starts");
+    let created = Client::connect(broker.address).and_then(|mut client| client.create_topic());
+    assert_eq!(created.expect("the broker responds"), 0);
+    let (_, page) = get(http_address(&broker.log()), "/metrics");
+    assert!(page.contains("\ncorelog_controller_queued_requests 0\n"), "{page}");
+}

@@ -233,11 +233,12 @@ impl QuorumController {
         if let Some((_, since)) = self.proposed.take_if(|(index, _)| *index as i64 <= applied) {
             stats.controller_commits.record(self.io.now().since(since));
         }
-        stats.controller_queue.set((self.queued.len() + self.waiting.len()) as i64);
         if planted!(RepliesBeforeCommit) {
             return std::mem::take(&mut self.waiting);
         }
-        if self.proposed.is_none() { std::mem::take(&mut self.waiting) } else { Vec::new() }
+        let replies = if self.proposed.is_none() { std::mem::take(&mut self.waiting) } else { Vec::new() };
+        stats.controller_queue.set((self.queued.len() + self.waiting.len()) as i64);
+        replies
     }
 
     fn next_rebalance(&self) -> Option<Instant> {

@@ -19,6 +19,10 @@ use crate::protocol::Uuid;
 ///
 /// [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the Raft term and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
+/// The advice for a backup from the time when the node was the only voter. Such a node elects itself without asking others.
+const OUTGROWN: &str = "If the cluster has gained voters since this copy was made, do not start the node on it, because \
+                        it would lead a second quorum; start it on an empty directory with all voters in \
+                        --controllers, and run `corelog cluster replace-disk`";
 
 /// A stopped node from whose metadata the quorum can be rebuilt after a majority of voters is lost permanently. The
 /// `force-standalone` command makes it the only voter.
@@ -169,10 +173,9 @@ pub fn mark_restored<'a>(io: &'a Io, directory: &'a Path) -> LocalFuture<'a, io:
         let (mut log, identity) = open(io, directory).await?;
         let image = take_voter_image(&mut log, &identity)?;
         if image.as_ref().is_some_and(|image| image.voters.len() == 1) {
-            return Err(io::Error::other(
-                "this node is the only voter and has the only copy of the metadata; start the node without marking it \
-             as restored",
-            ));
+            return Err(io::Error::other(format!(
+                "in this backup, the node is the only voter. If it still is, start it without marking it. {OUTGROWN}"
+            )));
         }
         log.replace_directory_id(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
     })
@@ -193,7 +196,12 @@ fn take_voter_image(log: &mut RaftLog, identity: &Identity) -> io::Result<Option
 /// would never recover from being fenced.
 async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {
     let log = RaftLog::open(io, directory).await?;
-    let identity = log.persistent().identity.clone().filter(|identity| !identity.is_single_node());
+    let identity = log.persistent().identity.clone();
+    if identity.as_ref().is_some_and(Identity::is_single_node) {
+        return Err(io::Error::other(format!(
+            "this data directory belongs to a single node, which needs no recovery command. {OUTGROWN}"
+        )));
+    }
     let identity = identity.ok_or(io::Error::other("this data directory does not belong to a node of a cluster"))?;
     Ok((log, identity))
 }

@@ -4,6 +4,7 @@
 //! CA, so such a peer could issue itself a certificate with any name. Invariant, as in Java: a trusted certificate that
 //! is not a CA admits only the peer that presents exactly that certificate.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -18,6 +19,9 @@ use x509_parser::public_key::PublicKey;
 
 /// The smallest RSA key whose signatures rustls verifies, in bits.
 const MIN_RSA_BITS: usize = 2048;
+/// The number of certificates after its own that a peer's chain may use, as with Java's
+/// `jdk.tls.maxCertificateChainLength`.
+const MAX_INTERMEDIATES: usize = 10;
 
 /// Returns the verifier of client certificates. Unless `is_mandatory`, it admits clients without a certificate.
 pub(super) fn client_verifier(
@@ -117,6 +121,21 @@ fn is_ca(certificate: &X509Certificate<'_>) -> bool {
     certificate.version() == X509Version::V1 || certificate.is_ca()
 }
 
+/// Returns the intermediate certificates from which rustls may build a path to a trusted CA.
+///
+/// rustls tries every order of the certificates that have the same subject, and does so on the core and before the peer
+/// is authenticated. Ten such certificates take seconds. A real chain repeats at most one subject, for a CA that is
+/// cross-signed or has changed its key. Later repetitions are therefore ignored, which leaves at most two paths.
+fn usable_intermediates<'a>(presented: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
+    let mut subjects = BTreeSet::new();
+    let mut has_repeated = false;
+    let mut is_usable = |der: &CertificateDer<'_>| {
+        let Ok(certificate) = webpki::EndEntityCert::try_from(der) else { return false };
+        subjects.insert(certificate.subject().to_vec()) || !std::mem::replace(&mut has_repeated, true)
+    };
+    presented.iter().take(MAX_INTERMEDIATES).filter(|der| is_usable(der)).cloned().collect()
+}
+
 /// Two verifiers of rustls, and the choice between them.
 #[derive(Debug)]
 struct Verifiers<V: ?Sized> {
@@ -197,7 +216,7 @@ impl ClientCertVerifier for Verifiers<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.select(end_entity)?.verify_client_cert(end_entity, intermediates, now)
+        self.select(end_entity)?.verify_client_cert(end_entity, &usable_intermediates(intermediates), now)
     }
 
     delegate_signatures!();
@@ -212,8 +231,63 @@ impl ServerCertVerifier for Verifiers<WebPkiServerVerifier> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.select(end_entity)?.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+        let intermediates = usable_intermediates(intermediates);
+        self.select(end_entity)?.verify_server_cert(end_entity, &intermediates, name, ocsp_response, now)
     }
 
     delegate_signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    type Issuer = CertifiedIssuer<'static, KeyPair>;
+
+    fn certificate(name: &str, is_ca: bool, issuer: Option<&Issuer>) -> Issuer {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).expect("the name is valid");
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::NoCa };
+        let key = KeyPair::generate().expect("a key is generated");
+        match issuer {
+            Some(issuer) => Issuer::signed_by(params, key, issuer),
+            None => Issuer::self_signed(params, key),
+        }
+        .expect("the certificate is signed")
+    }
+
+    /// Verifies `leaf` as a client and as a server.
+    fn verify(root: &Issuer, leaf: &Issuer, chain: &[&Issuer]) -> [Result<(), Error>; 2] {
+        let trusted = [root.der().clone()];
+        let chain: Vec<_> = chain.iter().map(|it| it.der().clone()).collect();
+        let name = ServerName::try_from("localhost").expect("the name is valid");
+        let client = client_verifier(&trusted, true).expect("the CA is usable");
+        let server = server_verifier(&trusted).expect("the CA is usable");
+        [
+            client.verify_client_cert(leaf.der(), &chain, UnixTime::now()).map(drop),
+            server.verify_server_cert(leaf.der(), &chain, &name, &[], UnixTime::now()).map(drop),
+        ]
+    }
+
+    #[test]
+    fn many_issuers_of_one_name_do_not_exhaust_the_path_search() {
+        let root = certificate("root", true, None);
+        let issuers = [(); 10].map(|()| certificate("x", true, None));
+        let leaf = certificate("leaf", false, Some(&issuers[0]));
+        // The search ends with another error after 200,000 paths.
+        let unknown = Err(CertificateError::UnknownIssuer.into());
+        assert_eq!(verify(&root, &leaf, &issuers.each_ref()), [unknown.clone(), unknown]);
+    }
+
+    #[test]
+    fn chain_with_a_changed_ca_key_is_accepted_in_any_order() {
+        let root = certificate("root", true, None);
+        let old = certificate("issuer", true, Some(&root));
+        let new = certificate("issuer", true, Some(&old));
+        let leaf = certificate("leaf", false, Some(&new));
+        assert_eq!(verify(&root, &leaf, &[&new, &old, &root]), [Ok(()), Ok(())]);
+        assert_eq!(verify(&root, &leaf, &[&root, &old, &new]), [Ok(()), Ok(())]);
+    }
 }

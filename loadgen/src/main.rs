@@ -21,7 +21,7 @@ mod workload;
 use std::process::ExitCode;
 
 use clap::Parser;
-use engine_runtime::io::linux::IoBackend;
+use engine_runtime::io::linux::{self, IoBackend};
 
 use cli::{Cli, Command};
 use commands::{Status, compare, run, standalone, sweep};
@@ -30,6 +30,9 @@ use commands::{Status, compare, run, standalone, sweep};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        linux::use_builtin_resolvers();
+    }
     let cli = Cli::parse();
     load::set_backend(IoBackend::parse(&cli.io).expect("the parser accepts only valid values of --io"));
     let status = match cli.command {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds a statically linked broker. Checks that it needs no dynamic loader or shared library, and that kcat can produce
-# and consume. The last line gives the binary's path.
+# Builds corelog and loadgen, statically linked. Checks that they need no dynamic loader or shared library, and that
+# kcat and loadgen can produce and consume. The last line gives the path of corelog; loadgen is in the same folder.
 #   CARGO          cargo command
 #   PROFILE        cargo profile (release)
 #   STATIC_TARGET  target triple, such as x86_64-unknown-linux-musl (the host's)
@@ -10,12 +10,17 @@ TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 PROFILE=${PROFILE:-release}
 TRIPLE=${STATIC_TARGET:-$(rustc -vV | sed -n 's/^host: //p')}
 # With --target, RUSTFLAGS does not apply to build scripts and procedural macros.
-RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" "${CARGO:-cargo}" build --profile "$PROFILE" --manifest-path "$ROOT/Cargo.toml" --package corelog --target "$TRIPLE"
+RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" "${CARGO:-cargo}" build --profile "$PROFILE" \
+  --manifest-path "$ROOT/Cargo.toml" --target "$TRIPLE" --package corelog --package corelog-loadgen \
+  --bin corelog --bin loadgen
 BINARY=$TARGET/$TRIPLE/$PROFILE/corelog
+LOADGEN=$TARGET/$TRIPLE/$PROFILE/loadgen
 
 fail() { echo "FAILED: $*"; exit 1; }
-! readelf --program-headers "$BINARY" | grep -q INTERP || fail "$BINARY needs a dynamic loader"
-! readelf --dynamic "$BINARY" | grep -q NEEDED || fail "$BINARY needs shared libraries"
+for binary in "$BINARY" "$LOADGEN"; do
+  [[ $(readelf --program-headers "$binary") != *INTERP* ]] || fail "$binary needs a dynamic loader"
+  [[ $(readelf --dynamic "$binary") != *NEEDED* ]] || fail "$binary needs shared libraries"
+done
 if command -v file >/dev/null; then file -L "$BINARY"; fi
 ldd "$BINARY" 2>&1 | sed 's/^[[:space:]]*/ldd: /' || true
 
@@ -30,7 +35,9 @@ if command -v kcat >/dev/null; then
   kcat -C -b "$ADDRESS" -t static -e -q -o beginning 2>/dev/null | sort -n | cmp - <(seq 1000) || fail "consumed records differ from produced records"
   echo "kcat wrote and read 1000 records"
 else
-  echo "kcat is not installed; only startup was tested"
+  echo "kcat is not installed; only loadgen is tested"
 fi
+"$LOADGEN" run -b "localhost:${ADDRESS##*:}" --duration 1s --rate 100 >"$WORK/loadgen.log" 2>&1 ||
+  fail "$(cat "$WORK/loadgen.log")"
 kill -TERM $PID; wait $PID || fail "the broker did not stop cleanly"; PID=
 echo "static: $BINARY ($(stat -c %s "$BINARY") bytes)"

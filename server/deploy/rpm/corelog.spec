@@ -15,8 +15,8 @@ Provides: group(corelog)
 
 %description
 Corelog stores streams of records and serves them over the Kafka protocol.
-It runs one thread per core on io_uring, and writes records to stable storage
-before it acknowledges them. It needs Linux 6.1 or later.
+It runs one thread per core, and writes records to stable storage before it
+acknowledges them. The package includes the benchmark tool loadgen.
 
 %install
 cp -a "%{corelog_files}/." "%{buildroot}"
@@ -40,6 +40,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 
 %files
 /usr/bin/corelog
+/usr/bin/loadgen
 %dir %attr(750, root, corelog) /etc/corelog
 %config(noreplace) /etc/corelog/corelog.toml
 /usr/lib/systemd/system/corelog.service

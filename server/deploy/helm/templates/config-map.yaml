@@ -1,0 +1,25 @@
+{{- $name := include "corelog.name" . -}}
+# One configuration file for each pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "corelog.labels" . | nindent 4 }}
+data:
+  {{- range $id := until (int .Values.nodes) }}
+  {{- $host := printf "%s-%d.%s" $name $id (include "corelog.domain" $) }}
+  {{- $advertised := printf "%s://%s:9092" (ternary "SSL" "PLAINTEXT" $.Values.tls.enabled) $host }}
+  {{- with $.Values.external.addresses }}
+    {{- $address := index . $id }}
+    {{- $format := ternary "%s,EXTERNAL://[%s]:%d" "%s,EXTERNAL://%s:%d" (contains ":" $address.host) }}
+    {{- $advertised = printf $format $advertised $address.host (int $address.port) }}
+  {{- end }}
+  {{ $name }}-{{ $id }}.toml: |
+    node-id = {{ $id }}
+    advertise = "{{ $advertised }}"
+    {{- if gt (int $.Values.nodes) 1 }}
+    cluster-advertise = "{{ $host }}:9093"
+    {{- end }}
+    {{- include "corelog.sharedConfig" $ | trim | nindent 4 }}
+  {{- end }}

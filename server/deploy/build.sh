@@ -136,7 +136,8 @@ build_rpm() {
     --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' --define '_buildhost localhost' \
     --define 'source_date_epoch_from_changelog 0' --define 'clamp_mtime_to_source_date_epoch 1' \
     --define 'use_source_date_epoch_as_buildtime 1' \
-    --define "corelog_version $PACKAGE_VERSION" --define "corelog_files $FILES" "$DEPLOY/rpm/corelog.spec"
+    --define "corelog_version $PACKAGE_VERSION" --define "corelog_files $FILES" \
+    "$DEPLOY/rpm/corelog.spec" >/dev/null
 }
 
 # Each architecture has its own folder, so that one context can build an image for both.

@@ -4,16 +4,19 @@
 
 The Compose and Kubernetes checks read the real files and start each container with runc, with the user, environment,
 arguments, mounts and seccomp profile that the file gives it. They stand in for the orchestrator: a bridge connects the
-containers, and a hosts file replaces DNS.
+containers, and a hosts file replaces DNS. The examples and Testcontainers use Podman, which also runs runc.
 """
 
 import contextlib
 import ctypes
+import functools
 import json
 import multiprocessing
 import os
+import platform
 import re
 import secrets
+import shlex
 import shutil
 import socket
 import ssl
@@ -29,12 +32,16 @@ from pathlib import Path
 import yaml
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-from brokers import TIMEOUT_S, Broker, is_listening, wait_until  # noqa: E402
+from brokers import TIMEOUT_S, Broker, eventually, is_listening, wait_until  # noqa: E402
 
-DEPLOY = Path(__file__).resolve().parents[2] / "server/deploy"
+ROOT = Path(__file__).resolve().parents[2]
+DEPLOY = ROOT / "server/deploy"
+CHART = DEPLOY / "helm"
 WORK, DEBIAN = Path(sys.argv[1]), Path(sys.argv[2])
 PACKAGES = WORK / "packages"
-BINARY = PACKAGES / "image/corelog"
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
+BINARY = PACKAGES / f"image/root-{ARCHITECTURE}/usr/bin/corelog"
+IMAGE = "localhost/corelog"
 SUBNET = "10.92.0"
 
 
@@ -83,21 +90,26 @@ class Topic:
 def check_lint():
     print(run("lintian", "--allow-root", "--fail-on", "error", package("deb")))
     passed("lintian reports no error")
-    run("rpmlint", "--rpmlintrc", DEPLOY / "rpm/corelog.rpmlintrc", package("rpm"))
+    # The filter for static binaries is unused if BINARY is dynamic.
+    run("rpmlint", "--ignore-unused-rpmlintrc", "--rpmlintrc", DEPLOY / "rpm/corelog.rpmlintrc", package("rpm"))
     passed("rpmlint reports no error")
     run("sha256sum", "--check", "SHA256SUMS", cwd=PACKAGES)
     run("tar", "-xf", package("tar.gz"), "-C", WORK)
-    [binary] = WORK.glob("corelog-*/usr/bin/corelog")
-    assert ".symtab" not in run("readelf", "--sections", binary) and run(binary, "--version").startswith("corelog ")
-    passed("the archive has a stripped binary that runs")
-    run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "container/compose.yaml")
-    passed("compose.yaml matches the Compose schema")
-    kustomization = yaml.safe_load((DEPLOY / "kubernetes/kustomization.yaml").read_text())
-    for name in kustomization["resources"]:
-        assert " passed for resource " in run("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / name)
-    passed("the manifests match the Kubernetes schemas")
-    assert kustomization["images"][0]["newTag"] == run(BINARY, "--version").split()[1]
-    passed("the manifests name the current version")
+    [archive] = WORK.glob("corelog-*")
+    run("dpkg-deb", "--extract", package("deb"), WORK / "deb-files")
+    # Container images of RPM distributions install no documentation.
+    run("rpm", "--root", WORK / "rpm-files", "--install", "--nodeps", "--noscripts", "--excludedocs", package("rpm"))
+    for root in (archive, WORK / "deb-files", WORK / "rpm-files", BINARY.parents[2]):
+        for program in ("corelog", "loadgen"):
+            binary = root / "usr/bin" / program
+            assert ".symtab" not in run("readelf", "--sections", binary)
+            assert run(binary, "--version").startswith(program)
+        [licenses] = root.glob("usr/share/*/corelog/THIRD-PARTY-LICENSES")
+        # The owners of liburing, zstd, mimalloc, AWS-LC, Preact, a crate that only loadgen has, and Rust's library.
+        for words in ("Jens Axboe", "Meta Platforms", "Daan Leijen", "Amazon.com", "Jason Miller", "Hao Hou",
+                      "Copyrights in the Rust Standard Library"):
+            assert words in licenses.read_text(), f"{licenses} does not mention {words}"
+    passed("every package has corelog and loadgen, stripped, and the license texts")
 
 
 # --- packages
@@ -234,12 +246,29 @@ def check_rpm():
 
 
 # --- containers
+@functools.cache
 def image_config():
-    return json.loads((WORK / "image.json").read_text())["OCIv1"]["config"]
+    return json.loads(run("buildah", "inspect", "--type", "image", IMAGE))["OCIv1"]["config"]
+
+
+@functools.cache
+def image_root():
+    return Path(run("buildah", "mount", run("buildah", "from", "--pull-never", IMAGE)))
 
 
 def seccomp_profile(path=DEPLOY / "container/seccomp.json"):
     return json.loads(path.read_text())
+
+
+def docker_profile():
+    """Returns Docker's default seccomp profile, with the rules that apply here to a container without capabilities."""
+    def applies(rule):
+        includes = rule.get("includes", {})
+        return ("caps" not in includes and ARCHITECTURE in includes.get("arches", [ARCHITECTURE])
+                and ARCHITECTURE not in rule.get("excludes", {}).get("arches", []))
+
+    profile = seccomp_profile(WORK / "docker-seccomp.json")
+    return profile | {"syscalls": list(filter(applies, profile["syscalls"]))}
 
 
 def volume(name, owner="10001:10001", mode="700"):
@@ -276,7 +305,7 @@ class Container:
         self.bundle.mkdir(parents=True)
         (self.bundle / "config.json").write_text(json.dumps({
             "ociVersion": "1.0.2",
-            "root": {"path": str((WORK / "image").resolve()), "readonly": True},
+            "root": {"path": str(image_root()), "readonly": True},
             "process": {
                 "user": {"uid": uid, "gid": gid},
                 "args": image["Entrypoint"] + list(args),
@@ -289,6 +318,7 @@ class Container:
             "mounts": [
                 {"destination": "/proc", "type": "proc", "source": "proc"},
                 {"destination": "/dev", "type": "tmpfs", "source": "tmpfs"},
+                {"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": ["mode=1777"]},
                 {"destination": "/sys", "type": "sysfs", "source": "sysfs", "options": ["ro"]},
                 *({"destination": to, "source": str(source), "options": ["bind", mode]} for source, to, mode in binds),
             ],
@@ -324,18 +354,22 @@ class Container:
         run(*self.runc("kill", "TERM"))
         assert self.wait() == 0
 
+    def uses_io_uring(self):
+        return "io_uring" in run(*self.runc("exec", "ls", "-l", "/proc/1/fd/"))
+
 
 def check_image():
     def container(name, seccomp=None, **options):
         mounts = [(volume(name), "/var/lib/corelog", "rw")]
         return Container(name, mounts=mounts, seccomp=seccomp or seccomp_profile(), **options).start()
 
-    assert run("stat", "-c", "%u:%g:%a", WORK / "image/var/lib/corelog") == "10001:10001:700"
+    assert run("stat", "-c", "%u:%g:%a", image_root() / "var/lib/corelog") == "10001:10001:700"
     node = container("default")
     node.wait_for_log("listening on 127.0.0.1:9092, data in /var/lib/corelog,")
     status = run(*node.runc("exec", "cat", "/proc/1/status"))
     for line in (r"Name:\s+corelog", r"Uid:\s+10001\s", r"Seccomp:\s+2", r"CapEff:\s+0+\n"):
         assert re.search(line, status), f"{line} is not in {status}"
+    assert node.uses_io_uring()
     run(*node.runc("exec", "corelog", "cluster", "status"))
     assert not succeeds(*node.runc("exec", "unshare", "--user", "true"))
     listeners = run("ip", "netns", "exec", node.name, "ss", "-Hltn").splitlines()
@@ -360,7 +394,7 @@ def check_image():
              "KAFKA_CONTROLLER_QUORUM_VOTERS": "1@kafka:9093", "KAFKA_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
              "KAFKA_LISTENERS": "PLAINTEXT://:9092,CONTROLLER://:9093", "KAFKA_LOG_DIRS": "/var/lib/kafka/data",
              "KAFKA_ADVERTISED_LISTENERS": "PLAINTEXT://kafka:9092", "CORELOG_INSECURE": "true"}
-    assert run("stat", "-c", "%u:%g", WORK / "image/var/lib/kafka/data") == "10001:10001"
+    assert run("stat", "-c", "%u:%g", image_root() / "var/lib/kafka/data") == "10001:10001"
     mounts = [(volume("kafka"), "/var/lib/kafka/data", "rw")]
     node = Container("kafka", mounts=mounts, seccomp=seccomp_profile(), env=kafka).start()
     node.wait_for_log("cluster from-compose")
@@ -370,12 +404,28 @@ def check_image():
     node.stop()
     passed("the variables of Apache Kafka's image configure the node")
 
-    blocked = seccomp_profile() | {"defaultErrnoRet": 1}
-    blocked["syscalls"] = [rule for rule in blocked["syscalls"] if "io_uring_setup" not in rule["names"]]
-    blocked["syscalls"].append({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38})
-    node = container("blocked", blocked)
-    assert node.wait() == 1 and "seccomp profile" in node.log()
-    passed("under a profile that blocks io_uring, the node exits and names the remedy")
+    node = container("docker", docker_profile(), env={"CORELOG_INSECURE": "true", "CORELOG_MEMORY": "256MiB"})
+    node.wait_for_log("listening on")
+    assert not node.uses_io_uring() and node.log().count("--security-opt") == 1
+    run(*node.runc("exec", "loadgen", "run", "--duration=1s", "--rate=100"))
+    node.stop()
+    passed("under Docker's default profile, the node warns once, and serves the image's loadgen without io_uring")
+
+    node = container("blocked", docker_profile(), args=["--io=uring"])
+    assert node.wait() == 1 and "seccomp" in node.log()
+    passed("with --io uring, the node exits under that profile and names the remedy")
+
+    # One of two controllers, so that the node runs but cannot serve.
+    stale = volume("waiting") / "ready.json"
+    stale.write_text("{}")
+    node = container("waiting", docker_profile(), args=["/etc/kafka/docker/run"], env={
+        "CORELOG_NODE_ID": "1", "CORELOG_CONTROLLERS": "1@127.0.0.1:9093,2@127.0.0.1:9094", "CORELOG_MEMORY": "256MiB",
+        "CORELOG_READY_FILE": "/var/lib/corelog/ready.json", "KAFKA_NAME-WITH.DASH": "1"})
+    node.wait_for_log("bootstrap")
+    time.sleep(1)
+    assert "RUNNING" not in node.log() and "name-with.dash" in node.log()
+    node.stop()
+    passed("Kafka's start script passes every variable on, and reports no readiness while the node waits")
 
 
 def publish_port(port, target):
@@ -398,6 +448,8 @@ def publish_port(port, target):
 
 
 def check_compose():
+    run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "container/compose.yaml")
+    passed("compose.yaml matches the Compose schema")
     services = yaml.safe_load((DEPLOY / "container/compose.yaml").read_text())["services"]
 
     def container(name):
@@ -430,116 +482,400 @@ def check_compose():
     passed("the nodes become healthy, serve only clients with a certificate, and keep the data across a restart")
 
 
-def check_kubernetes():
-    def manifest(name):
-        return yaml.safe_load((DEPLOY / "kubernetes" / f"{name}.yaml").read_text())
+# --- Podman
+@functools.cache
+def configure_podman():
+    """Gives Podman runc and Docker's default seccomp profile, and keeps its state in the work directory."""
+    (WORK / "containers.conf").write_text(f"""
+        [containers]
+        seccomp_profile = "{WORK}/docker-seccomp.json"
+        log_driver = "k8s-file"
+        default_ulimits = ["nofile=4096:4096", "nproc=4096:4096", "memlock=8388608:8388608"]
+        http_proxy = false
+        base_hosts_file = "none"
+        [network]
+        network_backend = "netavark"
+        network_config_dir = "{WORK}/networks"
+        [engine]
+        runtime = "runc"
+        cgroup_manager = "cgroupfs"
+        events_logger = "file"
+        lock_type = "file"
+    """)
+    os.environ["CONTAINERS_CONF"] = str(WORK / "containers.conf")
 
-    stateful_set, service, monitor = manifest("statefulset"), manifest("service"), manifest("pod-monitor")["spec"]
-    template = stateful_set["spec"]["template"]
-    pod, labels = template["spec"], template["metadata"]["labels"]
-    [spec] = pod["containers"]
-    ports = {port["name"]: port["containerPort"] for port in spec["ports"]}
-    selectors = [it["selector"]["matchLabels"] for it in (stateful_set["spec"], manifest("disruption-budget")["spec"], monitor)]
-    assert all(selector == labels for selector in [service["spec"]["selector"], *selectors])
-    assert stateful_set["spec"]["serviceName"] == service["metadata"]["name"] and service["spec"]["clusterIP"] == "None"
-    assert stateful_set["spec"]["podManagementPolicy"] == "Parallel" and service["spec"]["publishNotReadyAddresses"]
-    passed("the selectors match, pods start in parallel, and addresses that are not ready are published")
 
-    # The secret, as deployment.md creates it.
-    domain, certificates = f"{service['metadata']['name']}.streaming.svc", WORK / "certs"
-    names = [f"{stateful_set['metadata']['name']}-{index}" for index in range(stateful_set["spec"]["replicas"])]
-    run(BINARY, "cert", certificates, "--client=admin", "--node", ",".join([domain, *(f"{it}.{domain}" for it in names)]))
-    group = pod["securityContext"]["fsGroup"]
-    secret = volume("secret", f"0:{group}", "755")
-    shutil.copy(certificates / "ca.pem", secret)
-    shutil.copy(certificates / f"node-{domain}.pem", secret / "node.pem")
-    (secret / "metrics.token").write_text(secrets.token_hex(16) + "\n")
-    [mode] = [it["secret"]["defaultMode"] for it in pod["volumes"] if "secret" in it]
-    for path in secret.iterdir():
-        os.chown(path, 0, group)
-        path.chmod(mode)
-    config_map = volume("config-map", "0:0", "755")
-    run("install", "-m644", DEPLOY / "kubernetes/corelog.toml", config_map)
+@contextlib.contextmanager
+def podman_container(*words):
+    """Starts a container with the arguments of `docker run`, and yields its id."""
+    container = run("podman", "run", "--detach", "--pull=never", *words)
+    try:
+        yield container
+    except BaseException:
+        subprocess.run(["podman", "logs", container])
+        raise
+    finally:
+        run("podman", "rm", "--force", "--volumes", "--time=0", container)
 
-    def claim(name):
-        return volume(f"data-{name}", f"0:{group}", "2775")
 
-    def container(index, name):
-        fields = {"metadata.name": name, "metadata.namespace": "streaming",
-                  "metadata.labels['apps.kubernetes.io/pod-index']": str(index)}
-        # The limits, which the node would read from its cgroup.
-        env = {"CORELOG_MEMORY": "256MiB"}
+def wait_for_output(container, words):
+    def has_output():
+        logs = subprocess.run(["podman", "logs", container], capture_output=True, text=True)
+        return words in logs.stdout + logs.stderr
 
-        def expand(text):
-            return re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], text)
+    wait_until(f"the container logs '{words}'", has_output, interval_s=0.5)
 
-        for it in spec["env"]:
-            env[it["name"]] = expand(it["value"]) if "value" in it else fields[it["valueFrom"]["fieldRef"]["fieldPath"]]
-        sources = {"data": claim(name), "config": config_map, "tls": secret}
-        mounts = [(sources[it["name"]], it["mountPath"], "ro" if it.get("readOnly") else "rw") for it in spec["volumeMounts"]]
-        user = [pod["securityContext"][key] for key in ("runAsUser", "runAsGroup")]
-        return Container(name, args=map(expand, spec["args"]), env=env, mounts=mounts, user=user,
-                         seccomp=seccomp_profile(), aliases=[f"{name}.{domain}", domain])
 
-    def get(url, context, headers=None):
-        """Returns the status and body of the response, or status 0 if the request failed."""
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+def check_examples():
+    configure_podman()
+    page = (ROOT / "server/docs/testing-applications.md").read_text()
+    run("podman", "network", "create", "examples")
+
+    def verify_from_host(address="localhost:9092"):
+        topic = Topic(address)
+        topic.produce()
+        topic.verify()
+
+    def verify_from_container(address):
+        client = ["podman", "run", "--rm", "--interactive", "--network=examples", IMAGE, "topic"]
+        run(*client, "create", "greetings", "-b", address)
+        run(*client, "produce", "greetings", "-b", address, input="hello\n")
+        assert "hello" in run(*client, "consume", "greetings", "-b", address)
+
+    def example(heading, schema):
+        [text] = re.findall(rf"^## {heading}\n.*?^```yaml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+        (WORK / "example.yaml").write_text(text)
+        run("check-jsonschema", "--builtin-schema", f"vendor.{schema}", WORK / "example.yaml")
+        return yaml.safe_load(text)
+
+    def service(variables, ports, *options):
+        options += (*(f"--env={name}={value}" for name, value in variables.items()), *(f"-p={it}" for it in ports))
+        return podman_container("--network=examples", "--network-alias=kafka", *options, IMAGE)
+
+    def wait_until_healthy(container):
+        wait_until("a healthy container", lambda: succeeds("podman", "healthcheck", "run", container), interval_s=0.5)
+
+    [command] = re.findall(r"^docker run --rm (.*)", page, re.MULTILINE)
+    for words in (command, command.replace(" --dev", "")):
+        with podman_container(*words.split()) as container:
+            wait_for_output(container, "listening on")
+            verify_from_host()
+            assert "numbers" in run("podman", "run", "--rm", "--network=host", IMAGE, "topic", "list")
+            run("podman", "stop", "--time=60", container)
+            assert run("podman", "wait", container) == "0"
+    passed("the `docker run` command serves the host with and without --dev, and the image runs `topic list`")
+
+    compose = example("Docker Compose", "compose-spec")["services"]["kafka"]
+    with service(compose["environment"], compose["ports"], "--health-cmd", compose["healthcheck"]["test"]) as container:
+        wait_until_healthy(container)
+        verify_from_host()
+        verify_from_container("kafka:19092")
+    github = example("GitHub Actions", "github-workflows")["jobs"]["test"]["services"]["kafka"]
+    with service(github["env"], github["ports"], *shlex.split(github["options"])) as container:
+        wait_until_healthy(container)
+        verify_from_host()
+    [gitlab] = example("GitLab CI", "gitlab-ci")["test"]["services"]
+    with service(gitlab["variables"], []) as container:
+        wait_for_output(container, "listening on")
+        verify_from_container(f"{gitlab['alias']}:{gitlab['variables']['HEALTHCHECK_TCP_PORT']}")
+    passed("the examples for Compose, GitHub and GitLab match their schemas, and serve clients")
+
+    # These modules of Testcontainers replace the entry point. .NET ends the advertised listeners with a comma.
+    modules = [("sh", "/testcontainers.sh", "root", "", ",", "exec", "Transitioning from RECOVERY to RUNNING"),
+               ("bash", "/opt/kafka/testcontainers_start.sh", "10001", "0.0.0.0", "", "", "Kafka Server started")]
+    for shell, path, author, host, comma, prefix, awaited in modules:
+        variables = {
+            "CORELOG_INSECURE": "true", "CLUSTER_ID": "5L6g3nShT-eMCtK--X86sw", "KAFKA_BROKER_ID": "1",
+            "KAFKA_LISTENERS": f"PLAINTEXT://{host}:9092,BROKER://{host}:9093,CONTROLLER://{host}:9094",
+            "KAFKA_LISTENER_SECURITY_PROTOCOL_MAP": "BROKER:PLAINTEXT,PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT",
+            "KAFKA_PROCESS_ROLES": "broker,controller", "KAFKA_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
+            "KAFKA_CONTROLLER_QUORUM_VOTERS": "1@localhost:9094", "KAFKA_INTER_BROKER_LISTENER_NAME": "BROKER"}
+        options = [f"--env={name}={value}" for name, value in variables.items()]
+        command = f"while [ ! -f {path} ]; do sleep 0.1; done; {path}"
+        with podman_container("-p=32092:9092", f"--entrypoint={shell}", *options, IMAGE, "-c", command) as container:
+            listeners = f"PLAINTEXT://127.0.0.1:32092,BROKER://localhost:9093{comma}"
+            script = f"#!/bin/bash\nexport KAFKA_ADVERTISED_LISTENERS={listeners}\n{prefix} /etc/kafka/docker/run\n"
+            run("podman", "exec", "--interactive", f"--user={author}", container, "sh", "-c",
+                f"install /dev/stdin {path}.new && mv {path}.new {path}", input=script)
+            wait_for_output(container, awaited)
+            assert awaited in run("podman", "logs", container), "the line is not on standard output"
+            verify_from_host("127.0.0.1:32092")
+            assert int(run("podman", "exec", container, "du", "-sm", "/var/lib/corelog").split()[0]) <= 64
+    passed("the start scripts of Testcontainers for .NET and Rust start a small broker")
+
+
+def check_testcontainers():
+    configure_podman()
+    run("javac", "-proc:none", "-cp", WORK / "jars/*", "-d", WORK / "classes", ROOT / "server/examples/Orders.java",
+        ROOT / "scripts/check/testcontainers/KafkaContainerCheck.java")
+    # Ryuk and the checks would pull images. The host would be wrong if this machine is itself a container.
+    variables = {"DOCKER_HOST": f"unix://{WORK}/podman.sock", "TESTCONTAINERS_RYUK_DISABLED": "true",
+                 "TESTCONTAINERS_CHECKS_DISABLE": "true", "TESTCONTAINERS_HOST_OVERRIDE": "localhost"}
+    with Broker(["podman", "system", "service", "--time=0", variables["DOCKER_HOST"]], WORK / "podman.log") as service:
+        service.wait_until("Podman listens", (WORK / "podman.sock").exists)
+        java = ["java", "-XX:TieredStopAtLevel=1", f"-Duser.home={WORK}", "-cp", f"{WORK}/classes:{WORK}/jars/*"]
+        with Broker([*java, "KafkaContainerCheck", IMAGE], WORK / "java.log", env=os.environ | variables) as test:
+            has_passed = eventually(test.ended) and test.process.returncode == 0
+    assert has_passed, f"KafkaContainerCheck failed or timed out:\n{test.printed()}"
+    print(*(line for line in test.printed().splitlines() if line.startswith("  ok  ")), sep="\n")
+
+
+# --- Kubernetes
+NAMESPACE = "streaming"
+THREE_ADDRESSES = [{"host": f"kafka-{index}.example.org", "port": 31090 + index} for index in range(3)]
+
+
+def helm(*words, values, **options):
+    (WORK / "values.json").write_text(json.dumps(values))
+    return run("helm", *words, CHART, "--namespace", NAMESPACE, "--values", WORK / "values.json", **options)
+
+
+def render(name, values):
+    """Returns the objects of a release by kind. A kind has a list, in the order of the names."""
+    objects = {}
+    for it in filter(None, yaml.safe_load_all(helm("template", name, values=values))):
+        objects.setdefault(it["kind"], []).append(it)
+    return {kind: sorted(found, key=lambda it: it["metadata"]["name"]) for kind, found in objects.items()}
+
+
+def check_chart():
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["appVersion"] == run(BINARY, "--version").split()[1]
+    passed("the chart names the current version")
+    everything = {
+        "name": "n" * 52, "image": {"tag": "1", "pullSecrets": ["registry"]}, "storage": {"className": "fast"},
+        "external": {"addresses": THREE_ADDRESSES, "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["::/0"]},
+        "seccomp": {"localhostProfile": "corelog.json"}, "env": [{"name": "A", "value": "b"}],
+        "envFrom": [{"secretRef": {"name": "s3"}}], "volumes": [{"name": "users", "secret": {"secretName": "users"}}],
+        "volumeMounts": [{"name": "users", "mountPath": "/users"}], "serviceAccountName": "s3",
+        "antiAffinity": "preferred", "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}],
+        "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}, "priorityClassName": "high",
+        "podAnnotations": {"a": "b"}, "podLabels": {"a": "b"}, "podSecurityContext": {"runAsUser": None}}
+    manifests = []
+    for values in ({}, {"nodes": 1, "tls": {"enabled": False}}, everything):
+        helm("lint", "--strict", values=values)
+        manifests.append(helm("template", "corelog", values=values))
+    (WORK / "manifests.yaml").write_text("\n".join(manifests))
+    assert " passed for resource " in run("kubernetes-validate", "--strict", WORK / "manifests.yaml")
+    passed("helm lint passes, and the objects match the Kubernetes schemas")
+
+    def pod_template(values):
+        return render("corelog", values)["StatefulSet"][0]["spec"]["template"]
+
+    assert pod_template({}) == pod_template({"nodes": 4}) != pod_template({"config": {"num.partitions": 2}})
+    passed("a change of the configuration restarts the pods, and a further broker does not")
+
+    for words, values in [
+        ("nodes is 2", {"nodes": 2}),
+        ("replicas", {"replicas": 3}),
+        ("the name is", {"name": "n" * 53}),
+        ("the chart sets", {"config": {"data-dir": "/elsewhere"}}),
+        ("in quotes", {"config": {"log.retention.ms": 2**63 - 1}}),
+        ("one for each", {"external": {"addresses": THREE_ADDRESSES[:2]}}),
+        ("twice", {"external": {"addresses": THREE_ADDRESSES[:1] * 3}}),
+        ("external.insecure", {"tls": {"enabled": False}, "external": {"addresses": THREE_ADDRESSES}}),
+    ]:
         try:
-            with opener.open(urllib.request.Request(url, headers=headers or {}), timeout=10) as response:
-                return response.status, response.read().decode()
-        except urllib.error.HTTPError as error:
-            return error.code, error.read().decode()
-        except OSError:
-            return 0, ""
+            render("corelog", values)
+        except AssertionError as error:
+            assert words in str(error), error
+        else:
+            raise AssertionError(f"the chart accepts {values}")
+    passed("the chart refuses values that cannot work, and gives the reason")
 
-    def probe(node, kind):
+
+def get(url, context, headers=None):
+    """Returns the status and body of the response, or status 0 if the request failed."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    try:
+        with opener.open(urllib.request.Request(url, headers=headers or {}), timeout=10) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+    except OSError:
+        return 0, ""
+
+
+class Release:
+    """The pods and services of a rendered chart. `secrets` has the contents of each secret, by name and key."""
+
+    def __init__(self, name, values, secrets=None):
+        self.objects = render(name, values)
+        stateful_set = self.objects["StatefulSet"][0]["spec"]
+        self.pod = stateful_set["template"]["spec"]
+        [self.spec] = self.pod["containers"]
+        self.ports = {port["name"]: port["containerPort"] for port in self.spec["ports"]}
+        self.group = self.pod["securityContext"]["fsGroup"]
+        self.domain = f"{stateful_set['serviceName']}.{NAMESPACE}.svc"
+        self.volumes = {it["name"]: self.fill(volume(f"{name}-{it['name']}", "0:0", "755"), it, secrets)
+                        for it in self.pod["volumes"]}
+        self.nodes = [self.container(f"{name}-{index}") for index in range(stateful_set["replicas"])]
+        self.bootstrap = ",".join(f"{node.name}.{self.domain}:{self.ports['kafka']}" for node in self.nodes)
+
+        def selected(selector):
+            labels = stateful_set["template"]["metadata"]["labels"]
+            return [node for node in self.nodes
+                    if selector.items() <= (labels | {"statefulset.kubernetes.io/pod-name": node.name}).items()]
+
+        for it in self.objects.get("PodDisruptionBudget", []) + self.objects.get("PodMonitor", []):
+            assert selected(it["spec"]["selector"]["matchLabels"]) == self.nodes
+        headless, *external = self.objects["Service"]
+        assert headless["metadata"]["name"] == stateful_set["serviceName"] and headless["spec"]["clusterIP"] == "None"
+        assert selected(headless["spec"]["selector"]) == self.nodes
+        assert stateful_set["podManagementPolicy"] == "Parallel"
+        assert all(it["spec"]["publishNotReadyAddresses"] for it in self.objects["Service"])
+        for service in external:
+            [node] = selected(service["spec"]["selector"])
+            [port] = service["spec"]["ports"]
+            outer = port["nodePort" if service["spec"]["type"] == "NodePort" else "port"]
+            publish_port(outer, (node.address, self.ports[port["targetPort"]]))
+
+    def fill(self, folder, source, secrets):
+        if "configMap" in source:
+            [config_map] = self.objects["ConfigMap"]
+            assert config_map["metadata"]["name"] == source["configMap"]["name"]
+            files = config_map["data"]
+            mode = 0o644
+        else:
+            projected = [it["secret"] for it in source["projected"]["sources"]]
+            files = {item["path"]: secrets[it["name"]][item["key"]] for it in projected for item in it["items"]}
+            mode = source["projected"]["defaultMode"]
+        for name, text in files.items():
+            (folder / name).write_text(text)
+            os.chown(folder / name, 0, self.group)
+            (folder / name).chmod(mode)
+        return folder
+
+    def claim(self, name):
+        return volume(f"data-{name}", f"0:{self.group}", "2775")
+
+    def container(self, name):
+        env = {it["name"]: {"metadata.name": name}[it["valueFrom"]["fieldRef"]["fieldPath"]] for it in self.spec["env"]}
+        # In place of the limits, which the node would read from its cgroup.
+        env["CORELOG_MEMORY"] = "256MiB"
+        args = [re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], it) for it in self.spec["args"]]
+        sources = self.volumes | {"data": self.claim(name)}
+        mounts = [(sources[it["name"]], it["mountPath"], "ro" if it.get("readOnly") else "rw")
+                  for it in self.spec["volumeMounts"]]
+        context = self.pod["securityContext"]
+        profile = {"RuntimeDefault": docker_profile, "Localhost": seccomp_profile}[context["seccompProfile"]["type"]]
+        return Container(name, args=args, env=env, mounts=mounts, user=[context["runAsUser"], context["runAsGroup"]],
+                         seccomp=profile(), aliases=[f"{name}.{self.domain}", self.domain])
+
+    def probe(self, node, kind):
         """Like the kubelet, sends no credentials and does not verify the certificate."""
         assert node.process.poll() is None, f"{node.name} has exited"
-        request = spec[f"{kind}Probe"]["httpGet"]
-        url = f"{request['scheme'].lower()}://{node.address}:{ports[request['port']]}{request['path']}"
+        request = self.spec[f"{kind}Probe"]["httpGet"]
+        url = f"{request['scheme'].lower()}://{node.address}:{self.ports[request['port']]}{request['path']}"
         return get(url, ssl._create_unverified_context())[0]
 
-    def wait_until_ready(node):
-        wait_until(f"{node.name} is ready", lambda: probe(node, "readiness") == 200)
+    def start(self, *nodes):
+        """Starts the nodes, or else all that do not run, and waits until all are ready."""
+        for node in nodes or [node for node in self.nodes if not node.process]:
+            node.start()
+        for node in self.nodes:
+            wait_until(f"{node.name} is ready", lambda: self.probe(node, "readiness") == 200)
 
-    nodes = [container(index, name) for index, name in enumerate(names)]
-    nodes[0].start()
-    wait_until("the startup probe succeeds", lambda: probe(nodes[0], "startup") == 200)
-    assert (probe(nodes[0], "liveness"), probe(nodes[0], "readiness")) == (200, 503)
-    passed("a pod that waits for the other voters is live, but not ready")
-    for node in nodes[1:]:
-        node.start()
-    for node in nodes:
-        wait_until_ready(node)
-    topic = Topic(",".join(f"{name}.{domain}:{ports['kafka']}" for name in names), certificates)
+    def stop(self):
+        for node in self.nodes:
+            node.stop()
+            assert all(isinstance(json.loads(line), dict) for line in node.log().splitlines())
+
+
+def issue_certificates(name, nodes, addresses):
+    """Follows kubernetes.md. Returns the folder of the certificates, and the contents of the secret."""
+    folder = WORK / f"certs-{name}"
+    domain = f"{name}.{NAMESPACE}.svc"
+    hosts = [domain, *(f"{name}-{index}.{domain}" for index in range(nodes)), *(it["host"] for it in addresses)]
+    run(BINARY, "cert", folder, "--client=admin", "--node", ",".join(hosts))
+    return folder, {"ca.pem": (folder / "ca.pem").read_text(), "node.pem": (folder / f"node-{domain}.pem").read_text(),
+                    "metrics.token": secrets.token_hex(16)}
+
+
+def verify_external_access(addresses, certificates):
+    """Returns the topic, as a client outside Kubernetes sees it."""
+    with open(WORK / "hosts", "a") as hosts:
+        print("127.0.0.1", *(it["host"] for it in addresses), file=hosts)
+    expected = [f"{it['host']}:{it['port']}" for it in addresses]
+    topic = Topic(expected[0], certificates)
     topic.produce()
     topic.verify()
-    passed("the pods form a cluster and serve clients")
+    brokers = json.loads(run(*topic.kcat, "-L", "-J"))["brokers"]
+    assert {it["id"]: it["name"] for it in brokers} == dict(enumerate(expected))
+    return topic
 
-    [endpoint] = monitor["podMetricsEndpoints"]
+
+def check_kubernetes():
+    certificates, secret = issue_certificates("secure", 3, THREE_ADDRESSES)
+    values = {"external": {"addresses": THREE_ADDRESSES}, "metrics": {"podMonitor": {"enabled": True}},
+              "config": {"log.retention.ms": 604800000}}
+    release = Release("secure", values, {"secure-tls": secret})
+    first = release.nodes[0].start()
+    wait_until("the startup probe succeeds", lambda: release.probe(first, "startup") == 200)
+    assert (release.probe(first, "liveness"), release.probe(first, "readiness")) == (200, 503)
+    passed("a pod that waits for the other voters is live, but not ready")
+    release.start()
+    assert not first.uses_io_uring()
+    topic = Topic(release.bootstrap, certificates)
+    topic.count = verify_external_access(THREE_ADDRESSES, certificates).count
+    topic.produce()
+    topic.verify()
+    for address in (f"{release.domain}:9092", "{host}:{port}".format(**THREE_ADDRESSES[0])):
+        without_certificate = ["-X", "security.protocol=SSL", "-X", f"ssl.ca.location={certificates}/ca.pem"]
+        assert not succeeds("kcat", "-L", "-m", "2", "-b", address, *without_certificate)
+    run(*first.runc("exec", "corelog", "cluster", "status", "-b", f"{release.domain}:9092", "--command-config",
+                    "/dev/stdin"), input=(certificates / "client-admin.properties").read_text())
+    passed("three pods form a cluster under the default profile, and serve certified clients inside and outside")
+
+    [endpoint] = release.objects["PodMonitor"][0]["spec"]["podMetricsEndpoints"]
+    tls = endpoint["tlsConfig"]
     with open(WORK / "hosts", "a") as hosts:
-        print(nodes[0].address, endpoint["tlsConfig"]["serverName"], file=hosts)
-    url = f"{endpoint['scheme']}://{endpoint['tlsConfig']['serverName']}:{ports[endpoint['port']]}{endpoint['path']}"
-    context = ssl.create_default_context(cafile=secret / endpoint["tlsConfig"]["ca"]["secret"]["key"])
+        print(first.address, tls["serverName"], file=hosts)
+    url = f"{endpoint['scheme']}://{tls['serverName']}:{release.ports[endpoint['port']]}{endpoint['path']}"
+    context = ssl.create_default_context(cadata=secret[tls["ca"]["secret"]["key"]])
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    token = (secret / endpoint["authorization"]["credentials"]["key"]).read_text().strip()
+    token = secret[endpoint["authorization"]["credentials"]["key"]]
     assert "corelog_ready 1" in get(url, context, {"Authorization": f"Bearer {token}"})[1] and get(url, context)[0] == 401
     passed("the settings of the PodMonitor can read the metrics, which need the token")
 
     for loses_volume in (False, True):
-        for node in reversed(nodes):
+        for node in reversed(release.nodes):
             node.stop()
             if loses_volume:
-                shutil.rmtree(claim(node.name))
-                claim(node.name)
+                shutil.rmtree(release.claim(node.name))
+                release.claim(node.name)
             topic.produce()
-            wait_until_ready(node.start())
+            release.start(node)
         topic.verify()
         passed(f"a rolling restart {'onto empty volumes ' * loses_volume}that waits for the readiness probe loses no record")
-    for node in nodes:
-        node.stop()
-        assert all(isinstance(json.loads(line), dict) for line in node.log().splitlines())
+    release.stop()
     passed("every line of output is JSON")
+
+    addresses = [{"host": "worker.example.org", "port": 30094}]
+    certificates, secret = issue_certificates("single", 1, addresses)
+    values = {"nodes": 1, "external": {"type": "NodePort", "addresses": addresses},
+              "seccomp": {"localhostProfile": "corelog.json"}, "metrics": {"secretName": "token"},
+              "tls": {"secretName": "issued", "certificateKey": "tls-combined.pem", "caKey": "ca.crt"}}
+    release = Release("single", values, {"issued": {"tls-combined.pem": secret["node.pem"], "ca.crt": secret["ca.pem"]},
+                                         "token": {"metrics.token": secret["metrics.token"]}})
+    release.start()
+    assert release.nodes[0].uses_io_uring()
+    topic = verify_external_access(addresses, certificates)
+    release.stop()
+    release.start(*release.nodes)
+    topic.verify()
+    release.stop()
+    passed("one pod with TLS, a node port and Corelog's seccomp profile uses io_uring, and keeps its records")
+
+    for nodes in (1, 4):
+        release = Release(f"plain{nodes}", {"nodes": nodes, "tls": {"enabled": False}})
+        release.start()
+        topic = Topic(release.bootstrap)
+        topic.produce()
+        topic.verify()
+        assert len(json.loads(run(*topic.kcat, "-L", "-J"))["brokers"]) == nodes
+        release.stop()
+    passed("one pod, and three controllers with a further broker, serve clients without TLS")
 
 
 def main():

@@ -1,24 +1,29 @@
 #!/usr/bin/env bash
 # Builds the packages and the container image, and tests everything in server/deploy without Docker or Kubernetes.
-# Needs root, a Debian host and a Debian mirror. Nothing is installed on the host except the test tools.
+# Needs root, a Debian host, a Debian mirror and micromamba. Nothing is installed on the host except the test tools.
 #   scripts/check/deploy.sh [CHECK...]   the default is all checks
 # Checks:
-#   lint        lintian and rpmlint, and the schemas of Compose and Kubernetes
-#   deb         install, run under systemd, reload, hang a core, upgrade and remove, in a booted Debian 12 container
-#   rpm         install, run and remove, in a Debian 12 root directory
-#   image       the entry point with its default settings, with and without io_uring in the seccomp profile
-#   compose     the services of compose.yaml, started with runc
-#   kubernetes  the pods of the StatefulSet, started with runc: bootstrap, rolling restart and loss of a volume
+#   lint            lintian and rpmlint, and the programs and license texts in every package
+#   deb             install, run under systemd, reload, hang a core, upgrade and remove, in a booted Debian 12 container
+#   rpm             install, run and remove, in a Debian 12 root directory
+#   image           the entry point, under Corelog's seccomp profile and under Docker's default profile
+#   compose         the services of compose.yaml, started with runc
+#   examples        the containers of server/docs/testing-applications.md, started with Podman
+#   testcontainers  Testcontainers for Java, against Podman
+#   chart           helm lint, the Kubernetes schemas, and the values that the Helm chart must refuse
+#   kubernetes      the chart's pods, started with runc: bootstrap, external access, rolling restart and a lost volume
 # Environment (defaults in parentheses):
-#   BINARY        existing broker binary (a new static build)
-#   DEPLOY_CACHE  directory for the Debian root and the Python tools ($XDG_CACHE_HOME/corelog-deploy)
+#   BINARY, LOADGEN  existing binaries of corelog and loadgen (a new static build)
+#   DEPLOY_CACHE     directory for the Debian root and the test tools ($XDG_CACHE_HOME/corelog-deploy)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 case ${1:-} in -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/check/deploy.sh; exit ;; esac
 [ "$EUID" = 0 ] && command -v apt-get >/dev/null || { echo "deploy: needs root on a Debian host"; exit 77; }
 source scripts/lib/steps.sh
 install_missing lintian:lintian rpmbuild:rpm rpmlint:rpmlint debootstrap:debootstrap systemd-nspawn:systemd-container \
-  buildah:buildah runc:runc kcat:kcat ip:iproute2 strip:binutils python3:python3-venv
+  buildah:buildah podman:podman /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns \
+  iptables:iptables runc:runc kcat:kcat ip:iproute2 strip:binutils python3:python3-venv go:golang-go \
+  javac:default-jdk-headless mvn:maven
 
 CACHE=${DEPLOY_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-deploy}
 mkdir -p "$CACHE"
@@ -32,24 +37,44 @@ if [ ! -x "$CACHE/venv/bin/kubernetes-validate" ]; then
   python3 -m venv "$CACHE/venv"
   "$CACHE/venv/bin/pip" install --quiet --disable-pip-version-check check-jsonschema==0.39.0 kubernetes-validate==1.37.0
 fi
+PATH=$CACHE/venv/bin:$PATH:$CACHE/helm/bin
+command -v helm >/dev/null ||
+  micromamba create --yes --quiet --prefix "$CACHE/helm" --channel conda-forge kubernetes-helm
 
 # Not in /tmp, which may be a tmpfs without direct I/O.
 WORK=$(mktemp -d /var/tmp/corelog-deploy.XXXXXX)
 trap 'rm -rf --one-file-system "$WORK" "$STEP_DIR"' EXIT
-OUT=$WORK/packages server/deploy/build.sh
+# is_selected PATTERN: whether one of the checks to run matches.
+CHECKS=$*
+is_selected() { [[ -z $CHECKS || $CHECKS =~ $1 ]]; }
+formats=(image)
+if is_selected lint; then formats+=(tar); fi
+if is_selected 'lint|deb'; then formats+=(deb); fi
+if is_selected 'lint|rpm'; then formats+=(rpm); fi
+OUT=$WORK/packages server/deploy/build.sh "${formats[@]}"
 
-# The base image is the Debian root, so that no registry is needed.
-if [[ $# = 0 || $* =~ image|compose|kubernetes ]]; then
-  buildah=(buildah --root "$WORK/storage" --runroot "$WORK/run" --storage-driver vfs)
-  base=$("${buildah[@]}" from scratch)
-  "${buildah[@]}" add --quiet "$base" "$CACHE/debian" / >/dev/null
-  "${buildah[@]}" commit --quiet --rm "$base" localhost/debian-base >/dev/null
-  "${buildah[@]}" build --isolation chroot --build-arg BASE=localhost/debian-base --tag localhost/corelog \
-    "$WORK/packages/image" >"$WORK/build.log" 2>&1 || { cat "$WORK/build.log"; exit 1; }
-  "${buildah[@]}" inspect --type image localhost/corelog >"$WORK/image.json"
-  ln -s "$("${buildah[@]}" mount "$("${buildah[@]}" from localhost/corelog)")" "$WORK/image"
+if is_selected testcontainers; then
+  mvn -q -B -f scripts/check/testcontainers/pom.xml dependency:copy-dependencies -DoutputDirectory="$WORK/jars"
+fi
+
+# Buildah and Podman keep their images in the work directory.
+export CONTAINERS_STORAGE_CONF=$WORK/storage.conf
+printf '[storage]\ndriver = "overlay"\ngraphroot = "%s"\nrunroot = "%s"\n' "$WORK/storage" "$WORK/run" \
+  >"$CONTAINERS_STORAGE_CONF"
+if is_selected 'image|compose|examples|testcontainers|kubernetes'; then
+  # The module from which Docker takes its default seccomp profile.
+  module=$(cd "$WORK" && go mod download -json github.com/moby/profiles/seccomp@v0.3.0)
+  cp "$(sed -n 's/.*"Dir": "\(.*\)",/\1/p' <<<"$module")/default.json" "$WORK/docker-seccomp.json"
+  # The base image is the Debian root, so that no registry is needed.
+  DEBIAN=$CACHE/debian CONTEXT=$WORK/packages/image unshare --mount bash -e >"$WORK/build.log" 2>&1 <<'END' ||
+base=$(buildah from scratch)
+buildah add "$base" "$DEBIAN" /
+buildah commit --rm "$base" localhost/debian-base
+buildah build --isolation chroot --build-arg BASE=localhost/debian-base --tag localhost/corelog "$CONTEXT" </dev/null
+END
+    { cat "$WORK/build.log"; exit 1; }
 fi
 
 # The namespaces keep the default ports and all mounts off the host, and end every process when the check exits.
-PATH=$CACHE/venv/bin:$PATH unshare --net --mount --pid --fork --kill-child --mount-proc \
+unshare --net --mount --pid --fork --kill-child --mount-proc \
   python3 -B scripts/check/deploy.py "$WORK" "$CACHE/debian" "$@"

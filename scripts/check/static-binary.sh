@@ -9,8 +9,11 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 PROFILE=${PROFILE:-release}
 TRIPLE=${STATIC_TARGET:-$(rustc -vV | sed -n 's/^host: //p')}
+# RUSTFLAGS replaces the flags of Cargo's configuration, so it must enable AArch64's CRC instruction again.
+FEATURES=+crt-static
+[[ $TRIPLE != aarch64-* ]] || FEATURES+=,+crc
 # With --target, RUSTFLAGS does not apply to build scripts and procedural macros.
-RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" "${CARGO:-cargo}" build --profile "$PROFILE" \
+RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=$FEATURES" "${CARGO:-cargo}" build --profile "$PROFILE" \
   --manifest-path "$ROOT/Cargo.toml" --target "$TRIPLE" --package corelog --package corelog-loadgen \
   --bin corelog --bin loadgen
 BINARY=$TARGET/$TRIPLE/$PROFILE/corelog

@@ -494,7 +494,7 @@ fn no_test_is_in_a_target_that_is_not_tested() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
-const MAY_BYPASS_IO: [&str; 10] = [
+const MAY_BYPASS_IO: [&str; 11] = [
     "server/src/runtime.rs",
     "server/broker/src/run/sampler.rs",
     "server/src/gateway/connector.rs",
@@ -502,6 +502,7 @@ const MAY_BYPASS_IO: [&str; 10] = [
     "server/src/admin/connection.rs",
     "engine/runtime/src/io/driver",
     "engine/runtime/src/io/linux",
+    "engine/runtime/src/io/system.rs",
     "server/broker/src/logging.rs",
     "server/src/supervisor.rs",
     "server/src/http/server.rs",

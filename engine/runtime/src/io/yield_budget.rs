@@ -72,8 +72,7 @@ impl YieldBudget {
         let spent = self.spent.get() + cost;
         let Some(io) = &self.io else { return };
         if planted!(LongWorkNeverYields) {
-            self.spent.set(spent);
-            return;
+            return io.record_work(cost);
         }
         if spent <= self.time_slice {
             self.spent.set(spent);

@@ -850,7 +850,7 @@ impl Bug {
     ];
 
     /// The deliberate bugs in general broker code, which belong to none of the more specific `*_BUGS` lists.
-    pub const BROKER_BUGS: [Bug; 49] = [
+    pub const BROKER_BUGS: [Bug; 48] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,
         Bug::AcknowledgePastGap,
@@ -899,7 +899,6 @@ impl Bug {
         Bug::SessionsWithoutBound,
         Bug::ResponsesWithoutBound,
         Bug::LargeBatchNotAdopted,
-        Bug::LargeRecordReloads,
     ];
 }
 

@@ -40,7 +40,7 @@ const FULL_DISK_BUGS: [Bug; 3] =
     [Bug::StartKeepsNoReserve, Bug::InterruptedStartCounts, Bug::BackpressureBeforeDecision];
 
 /// Bugs that need the abusive clients or topic deletions of the uneven-load tests.
-const UNEVEN_LOAD_BUGS: [Bug; 9] = [
+const UNEVEN_LOAD_BUGS: [Bug; 8] = [
     Bug::WaiterOutlivesFetch,
     Bug::RemovedTopicKeepsTail,
     Bug::LongWorkNeverYields,
@@ -49,7 +49,6 @@ const UNEVEN_LOAD_BUGS: [Bug; 9] = [
     Bug::ProducersWithoutBound,
     Bug::SessionsWithoutBound,
     Bug::ResponsesWithoutBound,
-    Bug::LargeRecordReloads,
 ];
 
 /// Bugs that need a directory that cannot be modified.
@@ -217,6 +216,13 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
         (Bug::SwitchOffKeepsEnd, tiered::switch_off_and_on, "the uploaded records are deleted"),
         (Bug::LoadEndsWithRequest, tiered::read_from_failing_then_slow_store, "does not serve"),
     ]);
+}
+
+/// The memory limit rejects the oversized members of the uneven-load tests before their record is written.
+#[test]
+fn planted_reload_of_a_coordinator_is_found_by_a_scenario() {
+    let scenario = crate::wire::groups::oversized_group_record_fails_sync_group;
+    assert_detected(&[(Bug::LargeRecordReloads, scenario, "right: -1")]);
 }
 
 /// Checks that each scenario panics with the given text if its bug is planted.

@@ -308,7 +308,8 @@ mod tests {
     #[test]
     fn planted_bugs_are_found() {
         use engine_runtime::planted::{Bug, plant};
-        let cases: [(Bug, fn()); 2] = [
+        let cases: [(Bug, fn()); 3] = [
+            (Bug::RebuildMixed, rebuild_across_leaders_does_not_miss_a_tombstone),
             (Bug::SettledKept, rebuild_across_leaders_does_not_miss_a_tombstone),
             (Bug::HolesAsSettled, holes_are_inherited_during_a_compaction_pass),
         ];

@@ -251,7 +251,7 @@ fn pending_join_does_not_block_other_connections() {
 }
 
 #[test]
-fn oversized_group_record_fails_sync_group() {
+pub(crate) fn oversized_group_record_fails_sync_group() {
     // Sizes just below and above the default limit of `__consumer_offsets`, 1,048,588 bytes including record overhead.
     for (metadata, error) in [(1_000_000, ErrorCode::None), (1_050_000, ErrorCode::UnknownServerError)] {
         let cluster = started(7);

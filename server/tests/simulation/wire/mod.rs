@@ -5,7 +5,7 @@ mod admin;
 mod big_arrays;
 mod coordinator_limits;
 mod group_lag;
-mod groups;
+pub(crate) mod groups;
 mod harness;
 mod hostile;
 mod identity;

@@ -112,8 +112,8 @@ fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan, files: Ru
 
 fn on_fallback(reason: &StartError) {
     tracing::warn!(
-        "using epoll, which is as durable as io_uring but needs more CPU time and may reach only half the throughput, \
-         because {reason}. Set --io epoll to omit this warning"
+        "using epoll, which is as durable as io_uring but needs up to a third more CPU time, because {reason}. \
+         Set --io epoll to omit this warning"
     );
 }
 

@@ -182,7 +182,7 @@ fn planted_bugs_of_clusters_are_found_by_scenarios() {
     let scenarios: [(Bug, fn(), &str); 9] = [
         (Bug::DeposedCoordinatorRejects, commit_empty_txn_at_isolated_coordinator, "reported a fatal producer error"),
         (Bug::WaitingKeepAliveCounts, resume_deposed_coordinator, "right: NotCoordinator"),
-        (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "offset gaps may occur only"),
+        (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "(Keyed, 0) on broker 3"),
         (Bug::HolesNotInherited, compacted::read_follower_after_crash, "a state that never existed"),
         (Bug::TombstoneRemovalNotInherited, compacted::elect_replica_of_compacted_log, "(Keyed, 0) on broker 3"),
         (Bug::HolesKeptAcrossUnclean, compacted::elect_partial_replica, "(Risky, 0) on broker 3"),
@@ -209,7 +209,7 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
             "aborted records were delivered",
         ),
         (Bug::MaxDiskDeletesTiered, tiered::fill_disk_during_outage, "not uploaded"),
-        (Bug::PlanIgnoresDiskOverhead, disk_limit::decommission_without_space, "has deleted records"),
+        (Bug::PlanIgnoresDiskOverhead, disk_limit::decommission_without_space, "reason.contains(\"space\")"),
         (Bug::TiersCountedTwice, tiered::retain_bytes_of_both_tiers, "within retention.bytes"),
         (Bug::OutageIsOutOfRange, tiered::read_from_failing_then_slow_store, "returned OffsetOutOfRange"),
         (Bug::RemoteChecksumIgnored, tiered::corrupt_an_object, "served a corrupt"),
@@ -218,11 +218,13 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
     ]);
 }
 
-/// The memory limit rejects the oversized members of the uneven-load tests before their record is written.
 #[test]
-fn planted_reload_of_a_coordinator_is_found_by_a_scenario() {
-    let scenario = crate::wire::groups::oversized_group_record_fails_sync_group;
-    assert_detected(&[(Bug::LargeRecordReloads, scenario, "right: -1")]);
+fn planted_bugs_of_groups_are_found_by_scenarios() {
+    use crate::wire::{groups, share_groups::starts};
+    assert_detected(&[
+        (Bug::LargeRecordReloads, groups::oversized_group_record_fails_sync_group, "right: -1"),
+        (Bug::AddedSharePartitionStartsAtEnd, starts::an_added_partition_starts_at_its_first_record, "(1, 0, 4, 1)"),
+    ]);
 }
 
 /// Checks that each scenario panics with the given text if its bug is planted.

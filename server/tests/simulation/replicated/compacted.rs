@@ -138,6 +138,8 @@ pub(crate) fn elect_replica_of_compacted_log() {
         client.produce(vec![(KEY, Some(1))]);
         client.kill(&brokers[2]);
         client.produce(vec![(KEY, None)]);
+        // A compaction pass of broker 2 would make its bounds durable before the kill.
+        client.set_config(BROKER_RESOURCE, "2", "log.cleaner.backoff.ms", "20000");
         write_other_keys(&client, 100);
         client.move_to(&[1, 2, 3], 2);
         client.kill(&brokers[1]);

@@ -12,5 +12,5 @@ mod identity;
 mod internal_topics;
 mod limits;
 mod order;
-mod share_groups;
+pub(crate) mod share_groups;
 mod tiered;

@@ -3,7 +3,7 @@
 mod lag;
 pub(crate) mod limits;
 mod locks;
-mod starts;
+pub(crate) mod starts;
 mod tiered;
 
 use std::collections::BTreeSet;

@@ -18,7 +18,7 @@ async fn visit(io: &Io, address: SocketAddr, number: u8, topic: Uuid, partitions
 }
 
 #[test]
-fn an_added_partition_starts_at_its_first_record() {
+pub(crate) fn an_added_partition_starts_at_its_first_record() {
     let (broker, topic) = broker(51, 1, 3, &[]);
     broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;

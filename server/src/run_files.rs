@@ -1,21 +1,28 @@
 //! The files that exist only while a node runs: its `--ready-file`, and the temporary data directory of `--dev`.
 //!
-//! Invariant: the only directory that is ever deleted is one that [`RunFiles::create`] has created in this process.
+//! Invariants:
+//! - The only directory that is ever deleted is one that [`RunFiles::create`] has created in this process.
+//! - The only file that is ever removed or replaced is an empty file or a ready file. A node holds a lock on its ready
+//!   file, so that a second start by mistake does not take it for stale.
 #![expect(clippy::disallowed_methods, reason = "these files are handled before and after the node serves")]
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 use corelog_broker::broker::BrokerConfig;
+use engine::io::linux;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, EndpointType};
 use serde::Serialize;
 
 use crate::config::Settings;
+
+/// An existing file that is larger than this is not a ready file.
+const MAX_READY_BYTES: u64 = 1 << 20;
 
 /// The contents of the ready file.
 #[derive(Serialize)]
@@ -40,6 +47,8 @@ struct ReadyListener {
 #[derive(Debug, Default)]
 pub struct RunFiles {
     ready_file: Option<PathBuf>,
+    /// The locked ready file, once this process has written it.
+    announced: OnceLock<fs::File>,
     /// `None` once the directory has been deleted.
     temporary_dir: Mutex<Option<PathBuf>>,
 }
@@ -51,16 +60,24 @@ impl RunFiles {
     /// A message, if the ready file could not be written later or the directory cannot be created.
     pub fn create(settings: &Settings) -> Result<RunFiles, String> {
         if let Some(path) = &settings.ready_file {
-            remove_stale(path).map_err(|error| cannot_write(path, &error))?;
+            // The node creates a missing data directory before it writes the file.
+            let is_in_new_dir = settings.data_dirs.iter().any(|dir| path.parent() == Some(dir) && !dir.exists());
+            if !is_in_new_dir {
+                remove_stale(path).map_err(|error| cannot_write(path, &error))?;
+            }
         }
         let temporary_dir = settings.data_dirs.first().filter(|_| settings.has_temporary_dir);
         if let Some(dir) = temporary_dir {
-            // This fails if the name exists.
-            fs::create_dir(dir).map_err(|error| {
+            // The creation fails if the name exists.
+            linux::defer_termination().and_then(|()| fs::create_dir(dir)).map_err(|error| {
                 format!("Cannot create the temporary directory {}: {error}; set TMPDIR or --data-dir.", dir.display())
             })?;
         }
-        Ok(RunFiles { ready_file: settings.ready_file.clone(), temporary_dir: Mutex::new(temporary_dir.cloned()) })
+        Ok(RunFiles {
+            ready_file: settings.ready_file.clone(),
+            announced: OnceLock::new(),
+            temporary_dir: Mutex::new(temporary_dir.cloned()),
+        })
     }
 
     /// Writes the ready file, if there is one. `addresses` are the bound addresses of the listeners of `config`. A reader
@@ -102,12 +119,16 @@ impl RunFiles {
             ready.listeners.insert(CLUSTER_LISTENER, listener(endpoint, cluster.listen));
         }
         let text = serde_json::to_string_pretty(&ready).expect("the ready file has only string keys") + "\n";
-        replace(path, &text).map_err(|error| cannot_write(path, &error))
+        let file = replace(path, &text).map_err(|error| cannot_write(path, &error))?;
+        self.announced.get_or_init(|| file);
+        Ok(())
     }
 
     /// Removes the files. A process that exits without unwinding must call this first.
     pub fn remove(&self) {
-        if let Some(path) = &self.ready_file {
+        // Another node may have replaced the file, which leaves this node's without a name.
+        let is_own = self.announced.get().is_some_and(|file| file.metadata().is_ok_and(|it| it.nlink() > 0));
+        if let Some(path) = self.ready_file.as_ref().filter(|_| is_own) {
             let _ = fs::remove_file(path);
         }
         // The lock is held to the end, so that another thread cannot exit the process halfway.
@@ -128,7 +149,7 @@ impl Drop for RunFiles {
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> String {
-    format!("Cannot write --ready-file {}: {error}; name a file in a writable directory.", path.display())
+    format!("Cannot write --ready-file {}: {error}; name a new file in a writable directory.", path.display())
 }
 
 /// Creates an empty file next to `path`, and returns it with its name.
@@ -138,21 +159,34 @@ fn create_sibling(path: &Path) -> io::Result<(fs::File, PathBuf)> {
     Ok((fs::File::create_new(&sibling)?, sibling))
 }
 
-/// Removes an old ready file, and checks that a new one can be created.
+/// Removes the ready file of a node that has exited, and checks that a new one can be created.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         // A rename would replace a link or a device such as /dev/stdout, instead of writing to it.
         Ok(metadata) if !metadata.is_file() => return Err(io::Error::other("it is not a regular file")),
-        Ok(_) => fs::remove_file(path)?,
+        Ok(metadata) => {
+            let file = fs::File::open(path)?;
+            let json = serde_json::from_reader::<_, serde_json::Value>((&file).take(MAX_READY_BYTES));
+            if metadata.len() > 0
+                && !json.is_ok_and(|json| json.get("bootstrap_servers").and(json.get("pid")).is_some())
+            {
+                return Err(io::Error::other("it exists and is not a ready file"));
+            }
+            if !matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+                fs::remove_file(path)?;
+            }
+        }
         Err(_) => {}
     }
     fs::remove_file(create_sibling(path)?.1)
 }
 
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+/// Returns the new file, which is locked if its filesystem has locks.
+fn replace(path: &Path, text: &str) -> io::Result<fs::File> {
     let (mut file, sibling) = create_sibling(path)?;
     // The file holds no secret, and its reader is often another user outside the container.
     file.set_permissions(Permissions::from_mode(0o644))?;
     file.write_all(text.as_bytes())?;
-    fs::rename(sibling, path)
+    let _ = file.try_lock();
+    fs::rename(sibling, path).map(|()| file)
 }

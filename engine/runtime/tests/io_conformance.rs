@@ -116,6 +116,7 @@ cases! {
     a_connection_moves_between_cores,
     a_reused_descriptor_number_gets_its_events,
     concurrent_flushes_all_complete,
+    a_busy_connection_does_not_starve_another,
     tasks_left_behind_are_dropped,
     many_small_operations_with_pauses,
 }
@@ -857,6 +858,24 @@ async fn a_reused_descriptor_number_gets_its_events(io: Io, _: Arc<World>) {
         };
         assert_eq!(futures_lite::future::or(read_exactly(&server, 4, 4), late_write).await, b"late");
     }
+}
+
+async fn a_busy_connection_does_not_starve_another(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    // In the simulation, reading takes no time but the network does.
+    if io.is_simulated() {
+        return;
+    }
+    let (busy, flooder) = pair(&io).await;
+    let (quiet, sender) = pair(&io).await;
+    let is_served = Rc::new(Cell::new(false));
+    let served = is_served.clone();
+    io.spawn(Class::Foreground, async move { served.set(read_exactly(&quiet, 1, 1).await == b"!") });
+    flooder.write(vec![pattern(1, 4)]).await.unwrap();
+    io.sleep(Duration::from_millis(20)).await;
+    sender.write(vec![Bytes::from_static(b"!")]).await.unwrap();
+    read_exactly(&busy, 4 * BLOCK, 1).await;
+    assert!(is_served.get());
 }
 
 async fn concurrent_flushes_all_complete(io: Io, world: Arc<World>) {

@@ -156,7 +156,7 @@ impl Directories {
         let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
         let mut ids: Vec<Uuid> = Vec::with_capacity(data_dirs.len());
         for dir in data_dirs {
-            let (id, found) = match read(io, dir).await {
+            let (id, found) = match read(io, dir).await? {
                 Found::Own(found) => {
                     check(dir, &found, instance_id, node_id)?;
                     (found.directory_id, Some(found))
@@ -353,20 +353,24 @@ async fn read_text(io: &Io, dir: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-async fn read(io: &Io, dir: &Path) -> Found {
+async fn read(io: &Io, dir: &Path) -> Result<Found, StartError> {
     match read_text(io, dir).await {
         Ok(text) => {
             if let Some(found) = MetaProperties::parse(&text) {
-                return Found::Own(found);
+                return Ok(Found::Own(found));
             }
             if let Ok(Some(found)) = KafkaProperties::parse(&text) {
-                return Found::Kafka(found);
+                return Ok(Found::Kafka(found));
             }
             tracing::warn!(
                 "the file {}/{NAME} is corrupt and will be rewritten with this node's id and cluster id",
                 dir.display()
             );
-            Found::Nothing
+            Ok(Found::Nothing)
+        }
+        // Such an error says nothing about the file, which may prove that the directory belongs to another node.
+        Err(error) if !DiskFault::is_file_error(&error) => {
+            Err(StartError::io(format!("the file {}/{NAME} cannot be read", dir.display()))(error))
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
@@ -376,7 +380,7 @@ async fn read(io: &Io, dir: &Path) -> Found {
                     dir.display()
                 );
             }
-            Found::Nothing
+            Ok(Found::Nothing)
         }
     }
 }

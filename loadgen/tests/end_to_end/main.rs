@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use engine_runtime::io::linux;
 use serde_json::Value;
 
 use broker::{Broker, Fault, State};
@@ -44,6 +45,10 @@ impl Lab {
     fn command(&self, words: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_loadgen"));
         command.args(words.split_whitespace()).current_dir(&self.dir);
+        // The warning about the fallback would be an extra line of output.
+        if linux::check_io_uring().and_then(|()| linux::check_locked_memory(2)).is_err() {
+            command.args(["--io", "epoll"]);
+        }
         if !words.starts_with("compare") && !words.contains(" -b ") {
             command.args(["-b", &format!("127.0.0.1:{}", self.broker.port), "--json", "result.json"]);
         }

@@ -75,6 +75,15 @@ fn epoll_makes_no_io_uring_call_and_logs_no_warning_about_it() {
 }
 
 #[test]
+fn epoll_serves_where_pwritev2_is_missing() {
+    let folder = Folder::new("no-pwritev2");
+    let mut command = command(&folder);
+    let missing = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
+    let command = block(&mut command, &[libc::SYS_pwritev2], missing).args(LISTEN).args(["--io", "epoll"]);
+    assert_serves(&Broker::spawn(&folder, command).expect("the broker starts"));
+}
+
+#[test]
 fn requested_io_uring_is_refused_with_the_remedy_where_it_is_blocked() {
     let folder = Folder::new("uring-blocked");
     for flags in [&["--io", "uring"][..], &["--io", "uring", "--check-config"]] {

@@ -31,7 +31,7 @@ fn temporary_dirs(folder: &Folder) -> usize {
 #[test]
 fn dev_node_is_small_announces_its_ports_and_leaves_nothing_behind() {
     let folder = Folder::new("dev");
-    fs::write(folder.path("ready.json"), "stale").expect("the folder is writable");
+    fs::write(folder.path("ready.json"), r#"{"pid": 1, "bootstrap_servers": null}"#).expect("the folder is writable");
     let (broker, ready) = start(&folder, &["--listen", "127.0.0.1:0"]).expect("the broker starts");
     assert_eq!(ready["pid"], broker.id());
     TcpStream::connect(address(&ready["http"])).expect("the HTTP port is open");
@@ -71,6 +71,21 @@ fn failed_dev_start_leaves_no_directory() {
     fs::create_dir(folder.path("ready.json")).expect("the folder is writable");
     let exited = start(&folder, &[]).err().expect("the broker must refuse to start");
     assert!(exited.failed_cleanly() && exited.log.contains("not a regular file"), "{}", exited.log);
+}
+
+#[test]
+fn refused_start_leaves_the_files_of_others() {
+    let folder = Folder::new("dev-other-files");
+    let refuse = |ready_file: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
+        command.args(["--dev", "--memory", "1MiB", "--ready-file", ready_file]).current_dir(folder.path(""));
+        let output = command.output().expect("the binary runs");
+        assert!(!output.status.success() && folder.path(ready_file).exists(), "{output:?}");
+    };
+    fs::write(folder.path("precious"), "text").expect("the folder is writable");
+    refuse("precious");
+    let _running = start(&folder, &["--listen", "127.0.0.1:0"]).expect("the broker starts");
+    refuse("ready.json");
 }
 
 #[test]

@@ -68,6 +68,14 @@ pub fn wall_clock_ms() -> i64 {
     }
 }
 
+/// Makes SIGTERM and SIGINT complete a later [`super::Io::terminated`] instead of killing the process, as [`run`] does.
+///
+/// # Errors
+/// If no descriptor is free.
+pub fn defer_termination() -> io::Result<()> {
+    system::catch_termination().map(drop)
+}
+
 /// Returns true if this process may use io_uring. Otherwise prints that the current test skips the part that needs it.
 ///
 /// # Panics

@@ -179,10 +179,8 @@ impl Epoll {
 
     /// Blocks the thread until an event arrives, unless [`Epoll::drive`] has work to do first.
     pub(super) fn submit_and_wait(&mut self) {
-        match self.ready.is_empty() && !self.has_file_results {
-            true => self.collect_events(None),
-            // The new operations need no events yet. The core collects them when it next tries to sleep.
-            false => self.has_polled = true,
+        if self.ready.is_empty() && !self.has_file_results {
+            self.collect_events(None);
         }
     }
 

@@ -6,13 +6,14 @@
 //!
 //! - A file has one flush at a time. A task of its own runs the flush, so a dropped future cannot discard the error.
 //!   The requests that arrive during a flush share the next one.
-//! - Every flush error is final, also ENOSPC. All later flushes and opens of the file on this core fail.
+//! - Every flush error is final, also ENOSPC. All later flushes on that filesystem fail on this core, so the
+//!   engine stops acknowledging even if the flush was one that no write waits for.
 //! - A descriptor that has written stays open until a flush has covered its writes.
-//! - Opening an existing file flushes it and then drops its cached pages. Recovery thus reads only data that is on
-//!   stable storage, whether the previous process was killed before a flush or stopped after a failed one.
+//! - The first open of an existing file flushes it and then drops its cached pages. Recovery thus reads only data that
+//!   is on stable storage, whether the previous process was killed before a flush or stopped after a failed one.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -31,9 +32,14 @@ type InodeId = (u64, u64);
 #[derive(Default)]
 pub(super) struct Inodes {
     open: RefCell<BTreeMap<InodeId, Weak<Inode>>>,
-    /// The error number of each file whose flush has failed. The descriptor keeps the inode number from being reused.
-    failed: RefCell<BTreeMap<InodeId, (i32, Rc<fs::File>)>>,
+    /// Files whose cached pages all come from this process. That stays true if an inode number is reused for a new file.
+    known: RefCell<BTreeSet<InodeId>>,
+    /// The error number of the first failed flush, by device.
+    failed: RefCell<BTreeMap<u64, i32>>,
 }
+
+/// The limit on [`Inodes::known`], which takes under 1 MiB. Forgetting a file costs one needless flush.
+const MAX_KNOWN_FILES: usize = 32 << 10;
 
 /// The flush state that all descriptors of one file share.
 struct Inode {
@@ -53,13 +59,19 @@ pub(super) struct BufferedFile {
 }
 
 impl BufferedFile {
-    /// Takes over a newly opened `file`. Flushes its contents, if it has any, and drops them from the page cache.
+    /// Takes over a newly opened `file`. If an earlier process may have left pages of it in the page cache, flushes and
+    /// drops them.
     pub(super) async fn open(core: &Rc<Core>, file: Rc<fs::File>) -> io::Result<BufferedFile> {
         let metadata = file.metadata()?;
-        let opened = BufferedFile { inode: Inode::get(core, (metadata.dev(), metadata.ino())), file };
-        if metadata.len() > 0 {
+        let id = (metadata.dev(), metadata.ino());
+        let opened = BufferedFile { inode: Inode::get(core, id), file };
+        if metadata.len() > 0 && !core.inodes.known.borrow().contains(&id) {
             opened.flush().await?;
             core.start(Op::DropCache { file: descriptor(&opened.file) }).await.0?;
+        }
+        let mut known = core.inodes.known.borrow_mut();
+        if known.insert(id) && known.len() > MAX_KNOWN_FILES {
+            known.pop_first();
         }
         Ok(opened)
     }
@@ -79,8 +91,7 @@ impl BufferedFile {
         self.inode.waiting.borrow_mut().push(sender);
         self.inode.start_flush();
         let cancelled = flushed.await.is_none().then_some(libc::ECANCELED);
-        let failure = self.inode.core.inodes.failed.borrow().get(&self.inode.id).map(|(code, _)| *code);
-        failure.or(cancelled).map_or(Ok(()), |code| Err(flush_error(io::Error::from_raw_os_error(code))))
+        self.inode.failure().or(cancelled).map_or(Ok(()), |code| Err(flush_error(io::Error::from_raw_os_error(code))))
     }
 }
 
@@ -111,6 +122,11 @@ impl Inode {
         })
     }
 
+    /// Returns the error number of a failed flush on this file's device.
+    fn failure(&self) -> Option<i32> {
+        self.core.inodes.failed.borrow().get(&self.id.0).copied()
+    }
+
     fn start_flush(self: &Rc<Self>) {
         if !self.is_flushing.replace(true) {
             self.core.spawn(Class::Foreground, Box::pin(self.clone().flush_until_clean()));
@@ -121,13 +137,19 @@ impl Inode {
         while !self.dirty.borrow().is_empty() {
             let waiting = self.waiting.take();
             for file in self.dirty.take() {
-                if self.core.inodes.failed.borrow().contains_key(&self.id) {
+                if self.failure().is_some() {
                     break;
                 }
                 let result = self.core.start(Op::Sync { file: descriptor(&file), metadata: false }).await.0;
                 if let Err(error) = result {
-                    let code = error.raw_os_error().unwrap_or(libc::EIO);
-                    self.core.inodes.failed.borrow_mut().insert(self.id, (code, file));
+                    let (device, inode) = self.id;
+                    tracing::error!(
+                        device,
+                        inode,
+                        "a buffered file cannot be flushed ({error}); no further write to its filesystem is \
+                         acknowledged. Check the device, then restart the node"
+                    );
+                    self.core.inodes.failed.borrow_mut().insert(device, error.raw_os_error().unwrap_or(libc::EIO));
                 }
             }
             waiting.into_iter().for_each(|request| request.send(()));
@@ -220,8 +242,29 @@ mod tests {
             let file = io.open(&path, OpenMode::CreateNew).await.expect("the file is created");
             file.write_at(0, block()).await.expect("the write succeeds");
             drop(file);
-            for _ in 0..2 {
-                assert_failed_flush(io.open(&path, OpenMode::ReadWrite).await);
+            let file = io.open(&path, OpenMode::ReadWrite).await.expect("the file opens");
+            assert_failed_flush(file.sync().await);
+        });
+    }
+
+    #[test]
+    fn failed_flush_of_a_reader_fails_the_writes_to_other_files() {
+        with_faults("eio:sync:1", async |io: Io, path: PathBuf| {
+            fs::write(&path, [7; BLOCK]).expect("the file is created");
+            assert_failed_flush(io.open(&path, OpenMode::Read).await);
+            let other = path.with_extension("other");
+            let file = io.open(&other, OpenMode::CreateNew).await.expect("the file is created");
+            fs::remove_file(other).expect("the file exists");
+            assert_failed_flush(file.write_durable_at(0, block()).await);
+        });
+    }
+
+    #[test]
+    fn only_the_first_open_flushes() {
+        with_faults("eio:sync:2", async |io: Io, path: PathBuf| {
+            fs::write(&path, [7; BLOCK]).expect("the file is created");
+            for _ in 0..3 {
+                io.open(&path, OpenMode::Read).await.expect("only the second flush fails");
             }
         });
     }

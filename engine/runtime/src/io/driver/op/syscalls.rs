@@ -20,6 +20,29 @@ fn boxed(call: impl FnOnce() -> isize + Send + 'static) -> BlockingCall {
     Box::new(move || result_of(call()))
 }
 
+/// Writes `bytes` at `position` of the file `fd`. With `durable`, returns only when they are on stable storage.
+///
+/// # Safety
+/// `bytes` must describe readable memory.
+unsafe fn write(fd: i32, bytes: libc::iovec, position: u64, durable: bool) -> i32 {
+    // SAFETY: the calls only read `bytes` and the memory that it describes.
+    unsafe {
+        if durable {
+            let [fd, flags] = [fd, libc::RWF_DSYNC].map(libc::c_long::from);
+            // glibc has a wrapper only since 2.26. A 64-bit kernel ignores the second half of the position.
+            let written = libc::syscall(libc::SYS_pwritev2, fd, &raw const bytes, 1_u64, position, 0_u64, flags);
+            let result = result_of(written as isize);
+            // Kernels before 4.7 and some emulators, such as QEMU in user mode, do not have the call.
+            if !matches!(-result, libc::ENOSYS | libc::EOPNOTSUPP) {
+                return result;
+            }
+        }
+        let result = result_of(libc::pwrite(fd, bytes.iov_base, bytes.iov_len, position.cast_signed()));
+        // The flush's own error, such as ENOSPC, could be taken for that of a write that may be retried.
+        if durable && result >= 0 && libc::fdatasync(fd) != 0 { -libc::EIO } else { result }
+    }
+}
+
 /// A pointer into the memory of an operation. The driver does not touch that memory while a file thread uses it.
 struct Pointer<T>(*const T);
 
@@ -121,12 +144,8 @@ impl Op {
                 Op::Write { position, ref bytes, durable, .. } => {
                     let len = bytes.len();
                     let memory = Pointer(bytes.as_ptr());
-                    let flags = libc::c_long::from(if durable { libc::RWF_DSYNC } else { 0 });
-                    boxed(move || {
-                        let vector = libc::iovec { iov_base: memory.get().cast(), iov_len: len };
-                        // glibc has a wrapper only since 2.26. A 64-bit kernel ignores the second half of the position.
-                        let fd = libc::c_long::from(fd);
-                        libc::syscall(libc::SYS_pwritev2, fd, &raw const vector, 1_u64, position, 0_u64, flags) as isize
+                    Box::new(move || {
+                        write(fd, libc::iovec { iov_base: memory.get().cast(), iov_len: len }, position, durable)
                     })
                 }
                 Op::Sync { metadata: true, .. } => boxed(move || libc::fsync(fd) as isize),

@@ -371,7 +371,7 @@ def run(args, machine):
         thread.join(120)
     if args.restart:
         machine.stop_broker()
-        machine.boot(cut + 1)
+        machine.boot(cut)
     lost, wrong = load.check()
     megabytes = sum(int(key.split()[0]) for key in load.acknowledged) // 10**6
     print(f"{cut} cuts, {machine.disk.reverted} sectors reverted; "

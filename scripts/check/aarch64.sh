@@ -20,6 +20,8 @@ export PATH=$TOOLCHAIN/bin:$PATH CARGO_TARGET_DIR=$WORK CARGO_INCREMENTAL=0
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=cc
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu"
+# Some tests limit the CPU time of a task.
+export CPU_SLOWDOWN=20
 
 # Build a copy, because this toolchain needs another lock file; see engine/docs/building.md.
 rm -rf "$WORK/source"

@@ -54,10 +54,11 @@ fn distinct<T: Ord>(all: &[T]) -> usize {
 const MAX_POLL: Duration = Duration::from_millis(100);
 
 /// Like [`run_client`], but also limits the measured CPU time per poll, which catches loops that do not report their
-/// work.
+/// work. The variable `CPU_SLOWDOWN` multiplies the limit, for an emulated CPU.
 fn run_timed<F: Future<Output = ()> + 'static>(make: impl FnOnce(Client) -> F + 'static) {
     let poll = run_client(make);
-    assert!(poll <= MAX_POLL, "a task ran for {poll:?}");
+    let slowdown = std::env::var("CPU_SLOWDOWN").map_or(1, |text| text.parse().expect("CPU_SLOWDOWN is a number"));
+    assert!(poll <= MAX_POLL * slowdown, "a task ran for {poll:?}");
 }
 
 /// Runs a client and asserts that no poll reported more than two time slices of work. Returns the CPU time of the

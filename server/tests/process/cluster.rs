@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use corelog_broker::security::stores::{Store, Stores, read_file};
 use corelog_broker::security::tls;
@@ -48,7 +49,12 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
+    /// The name determines the addresses and folders. If another test has taken it, the cluster gets the next free one.
     pub(crate) fn new(name: u8, listed: &[u8]) -> Cluster {
+        static IS_TAKEN: [AtomicBool; 256] = [const { AtomicBool::new(false) }; 256];
+        let mut names = (name..=u8::MAX).chain(0..name);
+        let name =
+            names.find(|name| !IS_TAKEN[usize::from(*name)].swap(true, Ordering::Relaxed)).expect("a name is free");
         let folders = (0..4).map(|number| Folder::new(&format!("cluster-{name}-{number}"))).collect();
         Cluster { name, nodes: BTreeMap::new(), folders, listed: listed.to_vec() }
     }

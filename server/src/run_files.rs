@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - The only directory that is ever deleted is one that [`RunFiles::create`] has created in this process.
-//! - The only file that is ever removed or replaced is an empty file or a ready file. A node holds a lock on its ready
-//!   file, so that a second start by mistake does not take it for stale.
+//! - A file at the path of `--ready-file` is removed or replaced only if it is empty or a ready file. A node holds a
+//!   lock on its ready file, so that a second start by mistake does not take it for stale.
 #![expect(clippy::disallowed_methods, reason = "these files are handled before and after the node serves")]
 
 use std::collections::BTreeMap;
@@ -119,7 +119,9 @@ impl RunFiles {
             ready.listeners.insert(CLUSTER_LISTENER, listener(endpoint, cluster.listen));
         }
         let text = serde_json::to_string_pretty(&ready).expect("the ready file has only string keys") + "\n";
-        let file = replace(path, &text).map_err(|error| cannot_write(path, &error))?;
+        // Check again, because startup may have created a file of this name in a new data directory.
+        let file =
+            remove_stale(path).and_then(|()| replace(path, &text)).map_err(|error| cannot_write(path, &error))?;
         self.announced.get_or_init(|| file);
         Ok(())
     }

@@ -140,7 +140,9 @@ fn measure(settings: &Settings, layout: Layout, partitions: usize) -> Result<Out
     let (slot, settings, data) = (result.clone(), settings.clone(), dir.clone());
     let started =
         linux::run(IoOptions::default(), vec![CoreSpec::new("journal-bench", None, Duration::ZERO)], move |io| {
-            let (slot, settings, data) = (slot.clone(), settings.clone(), data.clone());
+            let slot = slot.clone();
+            let settings = settings.clone();
+            let data = data.clone();
             async move {
                 let outcome = on_core(&io, &settings, &data, layout, partitions).await;
                 *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);

@@ -64,7 +64,9 @@ struct Node {
 
 /// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
 pub fn page(config: &BrokerConfig, process: &ProcFiles) -> String {
-    let (shared, settings, now) = (&config.shared, &config.node.settings, linux::now());
+    let shared = &config.shared;
+    let settings = &config.node.settings;
+    let now = linux::now();
     let (image, certificates) = (shared.image(), config.security.all_tls());
     let topics = topics::TopicSnapshot::new(&shared.topics.lock(), now);
     let node = Node {

@@ -178,7 +178,8 @@ impl DiskSpeed {
         let mut memory = vec![0; CHUNK + BLOCK];
         aws_lc_rs::rand::fill(&mut memory).map_err(|_| io::Error::other("no random numbers are available"))?;
         let chunk = &memory[memory.as_ptr().align_offset(BLOCK)..][..CHUNK];
-        let (start, mut bytes) = (linux::now(), 0);
+        let start = linux::now();
+        let mut bytes = 0;
         while bytes == 0 || (bytes + CHUNK as u64 <= max_bytes && linux::now().since(start) < MAX_TEST_TIME) {
             file.write_all_at(chunk, bytes)?;
             bytes += CHUNK as u64;
@@ -187,7 +188,8 @@ impl DiskSpeed {
         let mib_per_second = (bytes >> 20) as f64 / linux::now().since(start).as_secs_f64();
 
         // Like the journal, overwrite allocated blocks, so that a flush has no filesystem metadata to write.
-        let (start, mut flushes) = (linux::now(), Vec::new());
+        let start = linux::now();
+        let mut flushes = Vec::new();
         while flushes.is_empty() || (flushes.len() < MAX_FLUSHES && linux::now().since(start) < MAX_TEST_TIME) {
             let before = linux::now();
             file.write_all_at(&chunk[..BLOCK], (flushes.len() * BLOCK) as u64)?;

@@ -78,7 +78,8 @@ impl Sampler {
             std::thread::park_timeout(STARTUP_POLL);
         }
         loop {
-            let (cores, now_ms) = (self.config.shared.core_stats(), linux::wall_clock_ms());
+            let cores = self.config.shared.core_stats();
+            let now_ms = linux::wall_clock_ms();
             self.sample_traffic(&cores, now_ms);
             self.sample_lags(&cores, now_ms);
             self.config.shared.http_memory.decay();

@@ -33,7 +33,7 @@ const WEIGHT: u128 = 1000;
 thread_local! {
     static QUEUES: RefCell<Queues> = RefCell::default();
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
-    /// Set when a task gives up the turn of its queue.
+    /// Set by [`yield_now`], so that the scheduler chooses a queue again before it runs another task.
     static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -56,7 +56,7 @@ pub(super) fn spawn(class: Class, future: impl Future<Output = ()> + 'static) ->
     task
 }
 
-/// Ends the turn of the current queue, and puts the current task at the end of that queue.
+/// Puts the current task at the end of its queue, and lets the scheduler choose a queue again.
 pub(super) async fn yield_now() {
     HAS_YIELDED.set(true);
     futures_lite::future::yield_now().await;

@@ -40,9 +40,25 @@
 #   Measures only this build, with any workload that BASE accepts.
 # These modes do not need Kafka. scripts/README.md explains the method and the results.
 #
+# scripts/bench.sh sustained [GROUP|CASE...]
+#   Runs loadgen's workloads with their consumers, and compares the results with the targets.
+#   A case is WORKLOAD[@RATE][+OPTION...], such as keyed, release-gate@20k or throughput+lz4. Without a rate, the case
+#   is saturated. The options are lz4 and zstd (compressed text), rf3 (three nodes) and kill (kill -9 and restart).
+#   Groups:
+#     targets      the cases and contestants that the targets need (the default)
+#     saturated    throughput, release-gate, keyed and many-partitions
+#     fixed-rate   the same at fixed rates, and simple@10k and release-gate@20k
+#     compressed   throughput+lz4 and throughput+zstd
+#     replicated   the saturated cases with +rf3
+#     crash        the saturated cases with +kill
+#     quick-start  size of the data directory after the quick start of README.md
+#   CONTESTANTS   any of new, aged, base and kafka ("new aged kafka", and base if BASE is set; with SOLO, "new")
+#   RUN_SECONDS   length of a saturated run, of which the second half counts (40)
+#   Other defaults here: ROUNDS=3, SETTLE=5, RUN_GB=40, KAFKA_VERSION=4.4.0. Disturbed runs are not repeated.
+#
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
 #   NEW           Corelog binary under test (this repository's release build)
-#   NEW_FLAGS     with BASE or SOLO, more flags for the binary under test, such as "--io epoll"
+#   NEW_FLAGS     with BASE, SOLO or `sustained`, more flags for the binary under test, such as "--io epoll"
 #   BENCH_BIN     directory with loadgen, floor and journal-bench (this repository's release build)
 #   BUDGETS=1     fail if a count exceeds its budget; otherwise the comparison is only printed
 #   OUT           results directory (bench-results/DATE-CPUS)
@@ -72,6 +88,17 @@ if [ -z "${BENCH_BIN:-}" ]; then
   done
 fi
 export BENCH_BIN PYTHONDONTWRITEBYTECODE=1
+if [ "${1:-}" = sustained ]; then
+  shift
+  [ -z "${SOLO:-}" ] || CONTESTANTS=${CONTESTANTS:-new}
+  export CONTESTANTS=${CONTESTANTS:-new aged kafka${BASE:+ base}}
+  if [[ $CONTESTANTS = *kafka* ]]; then
+    KAFKA_VERSION=${KAFKA_VERSION:-4.4.0}
+    source "$ROOT/scripts/lib/kafka-libs.sh"
+    export KAFKA_LIBS
+  fi
+  ROUNDS=${ROUNDS:-3} SETTLE=${SETTLE:-5} RUN_GB=${RUN_GB:-40} exec python3 "$ROOT/scripts/bench/sustained.py" "$@"
+fi
 if [ -n "${BASE:-}${AGED:-}${SOLO:-}" ]; then
   ROUNDS=${ROUNDS:-8} exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"
 fi

@@ -105,14 +105,15 @@ class Contestant:
 
         wait_until(f"the start of {self.name}", is_complete, START_SECONDS, interval_s=0.01)
 
-    def delete(self, topic):
-        """Deletes a topic, and waits until its files are gone."""
+    def delete(self, *topics):
+        """Deletes topics, and waits until their files are gone."""
         client = wire.Client(self.port)
-        client.request("DeleteTopics", 1, {"TopicNames": [topic], "TimeoutMs": 60_000})
+        client.request("DeleteTopics", 1, {"TopicNames": list(topics), "TimeoutMs": 60_000})
         client.close()
-        is_gone = lambda: not any(name.startswith(f"{topic}-") or name.endswith("-delete")
+        prefixes = tuple(f"{topic}-" for topic in topics)
+        is_gone = lambda: not any(name.startswith(prefixes) or name.endswith("-delete")
                                   for node in self.nodes for name in os.listdir(node.dir / "data"))
-        wait_until(f"the deletion of the files of {topic}", is_gone, FILES_GONE_SECONDS)
+        wait_until(f"the deletion of the files of {', '.join(topics)}", is_gone, FILES_GONE_SECONDS)
         # Pending filesystem deletions would slow the other broker's flushes.
         os.sync()
 
@@ -171,6 +172,7 @@ class Corelog(Node):
     def __init__(self, name, binary=NEW, settings=None, flags=(), memory=MEMORY):
         super().__init__(name, settings=settings)
         self.binary, self.flags, self.memory = Path(binary).resolve(), flags, memory
+        self.metrics_port = free_port()
 
     def cache_bytes(self):
         """Returns the maximum size of the tail cache, which is half of --memory."""
@@ -190,7 +192,7 @@ class Corelog(Node):
             flags += ["--memory", self.memory]
         # --metrics is the alias of --http that older builds know too.
         return [self.binary, "--data-dir", self.dir / "data", "--listen", f"127.0.0.1:{self.port}",
-                "--metrics", f"127.0.0.1:{free_port()}", *flags]
+                "--metrics", f"127.0.0.1:{self.metrics_port}", *flags]
 
 
 class Kafka(Node):
@@ -268,11 +270,15 @@ def finish(started, on_warm=lambda: None):
             warming = False
             on_warm()
     process.wait()
-    counts = counting.finish()
+    return read_report(path, output, counts=counting.finish(), nodes=len(counting.pids))
+
+
+def read_report(path, output, **more):
+    """Returns loadgen's report with the fields in `more`, and saves it again. Prints the output of a failed run."""
     text = path.read_text() if path.exists() else '{"ok": false}'
     if not text:
         sys.exit(f"loadgen's report is empty: {OUT} or {DATA} has no space left; give another OUT or DATA")
-    report = {**json.loads(text), "counts": counts, "nodes": len(counting.pids)}
+    report = {**json.loads(text), **more}
     # Keep local file paths out of published results.
     report["command_line"] = ["loadgen", *[w for w in report.get("command_line", [])[1:] if "/" not in str(w)]]
     report.get("settings", {}).pop("json", None)
@@ -421,7 +427,7 @@ def disk():
     print("\n".join(rows))
 
 
-def environment():
+def environment(runs):
     run = lambda *words: subprocess.run(words, capture_output=True, text=True, cwd=ROOT)
     cpu = next((line.split(":")[1].strip() for line in Path("/proc/cpuinfo").read_text().split("\n") if "model name" in line), "?")
     where = run("findmnt", "-n", "-o", "SOURCE,FSTYPE,OPTIONS", "-T", str(DATA)).stdout.strip()
@@ -438,9 +444,19 @@ def environment():
              f"write cache {cache.read_text().strip() if cache.exists() else '?'}",
              f"huge pages  {Path('/sys/kernel/mm/transparent_hugepage/enabled').read_text().strip()}",
              f"kafka       {kafka}", f"corelog     {'--memory ' + MEMORY if MEMORY else 'stock settings'}",
-             f"runs        {ROUNDS} rounds of {WARMUP} s warm-up and {SECONDS} s measured, on warm brokers",
+             f"runs        {ROUNDS} rounds of {runs}",
              f"priority    nice {NICE} for brokers and loadgen alike", f"load        {os.getloadavg()} before"]
     (OUT / "environment.txt").write_text("\n".join(lines) + "\n")
+
+
+def prepare(runs):
+    """Sets the priority, creates the directories and describes the machine. `runs` describes one round."""
+    if NICE:
+        os.nice(NICE)  # inherited by the brokers and loadgen alike
+        prioritise("self")
+    OUT.mkdir(parents=True, exist_ok=True)
+    DATA.mkdir(parents=True, exist_ok=True)
+    environment(runs)
 
 
 def begin(wanted, known):
@@ -448,12 +464,7 @@ def begin(wanted, known):
     unknown = [name for name in wanted if name not in known]
     if unknown:
         sys.exit(f"unknown workload {unknown[0]}; expected one of: {' '.join(known)}")
-    if NICE:
-        os.nice(NICE)  # inherited by the brokers and loadgen alike
-        prioritise("self")
-    OUT.mkdir(parents=True, exist_ok=True)
-    DATA.mkdir(parents=True, exist_ok=True)
-    environment()
+    prepare(f"{WARMUP} s warm-up and {SECONDS} s measured, on warm brokers")
     print("  ".join(COLUMNS))
     return Results()
 

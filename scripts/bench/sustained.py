@@ -1,0 +1,414 @@
+"""Implements `bench.sh sustained`: loadgen's workloads with their consumers, saturated and at fixed rates."""
+
+import collections, contextlib, csv, mmap, os, re, shutil, signal, statistics, subprocess, sys, time, urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import bench, compare_builds, counters, data_path, targets, wire
+from bench import DATA, OUT, ROUNDS
+from brokers import Failure, exit_on_sigterm, size_mib, wait_until
+
+CONTESTANTS = os.environ["CONTESTANTS"].replace(",", " ").split()
+BASE = os.environ.get("BASE")
+RUN_SECONDS = int(os.environ.get("RUN_SECONDS", 40))
+MIN_FREE_BYTES = 2e9
+PROBE_SECONDS = min(3, RUN_SECONDS / 4)
+PROBE_WRITERS = 8
+PROBE_WRITE_BYTES = 1 << 20
+PROBE_FILE_BYTES = 256 << 20
+# The start of the names of the topics that a run creates.
+PREFIX = "sustained"
+# Identifies the rows of this command in a results file.
+STARTED = time.strftime("%Y-%m-%dT%H:%M:%S")
+
+SATURATED = list(targets.MAX_WRITTEN_PER_BYTE)
+GROUPS = {
+    "saturated": SATURATED,
+    "fixed-rate": ["throughput@50k", "release-gate@50k", "keyed@50k", "many-partitions@10k", *targets.MAX_P99_RATIO],
+    "compressed": ["throughput+lz4", "throughput+zstd"],
+    "replicated": [f"{name}+rf3" for name in SATURATED],
+    "crash": [f"{name}+kill" for name in SATURATED],
+}
+MEASURES = ["mb_per_s", "p50_ms", "p99_ms", "end_to_end_p99_ms", "cores", "cpu_s_per_gb", "written_per_byte",
+            "max_written_per_byte", "device_written_per_byte", "flushes_per_mb", "outside_flushes_per_mb",
+            "device_flushes_per_mb", "bypassed_share", "disk_mb_per_s", "disk_share", "restart_s", "gap_s", "data_mb",
+            "loadgen_cores", "others_busy"]
+LABELS = ["workload", "contestant", "round", "what", "started", "ok"]
+
+
+class Case:
+    """A loadgen workload with its rate and options, parsed from a name such as `release-gate@20k+lz4`."""
+
+    def __init__(self, name):
+        match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill))*)", name)
+        if not match or match[1] not in [*SATURATED, "simple", "quick-start"]:
+            sys.exit(f"unknown case {name}; expected targets, quick-start, {', '.join(GROUPS)}, or one of simple, "
+                     f"{', '.join(SATURATED)} with an optional @RATE and any of +lz4, +zstd, +rf3, +kill")
+        options = match[3].split("+")
+        self.name = name
+        self.workload = match[1]
+        self.rate = match[2]
+        self.codec = next((codec for codec in ("lz4", "zstd") if codec in options), None)
+        self.nodes = 3 if "rf3" in options else 1
+        self.kills = "kill" in options
+
+    def accepts(self, contestant):
+        if contestant in ("new", "base"):
+            return True
+        if self.kills or self.nodes > 1 or self.workload == "quick-start":
+            return False
+        return contestant == "kafka" or bool(self.rate)
+
+    def seconds(self):
+        """Returns the whole seconds of the warm-up and of the measurement."""
+        if self.rate:
+            return max(1, bench.WARMUP), max(1, round(bench.SECONDS))
+        half = max(1, RUN_SECONDS // (4 if self.codec or self.kills else 2))
+        return half, half
+
+
+class Results(bench.Results):
+    """The runs of this command, and those of earlier commands that it has not repeated."""
+
+    def __init__(self):
+        self.path = OUT / "sustained.csv"
+        saved = csv.DictReader(self.path.read_text().splitlines()) if self.path.exists() else []
+        self.rows = [{**row, "round": int(row["round"]), "ok": row["ok"] == "True",
+                      **{name: float(row[name]) if row.get(name) else None for name in MEASURES}} for row in saved]
+
+    def add_run(self, case, contestant, number, values):
+        is_replaced = lambda row: (row["workload"], row["contestant"]) == (case.name, contestant) \
+            and row["started"] != STARTED
+        self.rows = [row for row in self.rows if not is_replaced(row)]
+        self.rows.append({**dict.fromkeys(MEASURES), **values,
+                          **dict(zip(LABELS, [case.name, contestant, number, "produce", STARTED]))})
+        shown = [f"{name}={bench.cell(values[name])}" for name in MEASURES if values.get(name) is not None]
+        print(f"{case.name} {contestant} {number}:", *([] if values["ok"] else ["FAILED"]), *shown, flush=True)
+        self.save()
+
+    def save(self):
+        with self.path.open("w", newline="") as file:
+            writer = csv.DictWriter(file, LABELS + MEASURES)
+            writer.writeheader()
+            writer.writerows({key: bench.cell(value) for key, value in row.items()} for row in self.rows)
+
+    def save_medians(self):
+        groups = dict.fromkeys((row["workload"], row["contestant"]) for row in self.rows)
+        columns = [name for name in MEASURES if any(row[name] is not None for row in self.rows)]
+        bench.save_table("sustained-medians", [["case", "contestant", *columns]] + [
+            [*group, *(self.median(*group, name) for name in columns)] for group in groups])
+
+
+class Disk:
+    """The disk under test, which can stall for some seconds after a deletion."""
+
+    def __init__(self):
+        self.deleted_at = 0
+
+    def note_deletion(self):
+        os.sync()
+        self.deleted_at = time.monotonic()
+
+    def settle(self, warmup=0):
+        """Waits until the last deletion is SETTLE seconds ago at the end of a warm-up."""
+        time.sleep(max(0, self.deleted_at + data_path.SETTLE - warmup - time.monotonic()))
+
+    def durable_mb_per_s(self):
+        """Measures concurrent, sequential and durable writes to new files."""
+        block = mmap.mmap(-1, PROBE_WRITE_BYTES)  # aligned for direct I/O
+        block.write(os.urandom(PROBE_WRITE_BYTES))
+
+        def write(path):
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT | os.O_DSYNC)
+            os.posix_fallocate(descriptor, 0, PROBE_FILE_BYTES)
+            written = 0
+            while time.monotonic() < begun + PROBE_SECONDS:
+                written += os.pwrite(descriptor, block, written % PROBE_FILE_BYTES)
+            os.close(descriptor)
+            return written
+
+        paths = [DATA / f"probe-{number}" for number in range(PROBE_WRITERS)]
+        os.sync()
+        self.settle()
+        begun = time.monotonic()
+        with ThreadPoolExecutor(PROBE_WRITERS) as pool:
+            rate = sum(pool.map(write, paths)) / (time.monotonic() - begun) / 1e6
+        for path in paths:
+            path.unlink()
+        self.note_deletion()
+        return rate
+
+
+def journal_bytes(broker):
+    """Returns the totals of Corelog's bytes that were appended to the journal and that bypassed it."""
+    totals = collections.Counter()
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    for node in broker.nodes:
+        if node.is_corelog:
+            text = opener.open(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=30).read().decode()
+            for name, value in re.findall(r"^corelog_journal_(appended|bypassed)_bytes_total (\S+)", text, re.M):
+                totals[name] += float(value)
+    return totals
+
+
+def partitions(broker):
+    """Returns the partition numbers of each topic that a run has created."""
+    with contextlib.closing(wire.Client(broker.port)) as client:
+        topics = client.request("Metadata", 1, {"Topics": None})["Topics"]
+    return {topic["Name"]: [part["PartitionIndex"] for part in topic["Partitions"]]
+            for topic in topics if topic["Name"].startswith(PREFIX)}
+
+
+def wait_for_trash(broker):
+    """Waits until Corelog has freed the files of deleted topics, which it does slowly."""
+    is_empty = lambda: not any(any((node.dir / "data").glob("@trash-*")) for node in broker.nodes)
+    wait_until("the deletion of the trash", is_empty, bench.FILES_GONE_SECONDS)
+
+
+def delete_topics(broker):
+    broker.delete(*partitions(broker))
+    wait_for_trash(broker)
+
+
+def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: None):
+    """Runs a case and returns loadgen's report. The topics remain. Calls `on_second` after each second of load."""
+    path = OUT / "raw" / f"{tag}.json"
+    path.parent.mkdir(exist_ok=True)
+    path.unlink(missing_ok=True)
+    # A limit on the volume would shorten the warm-up, so the loop below limits the disk usage instead.
+    options = (f"--bootstrap 127.0.0.1:{broker.port} --rate {case.rate or 0} --warmup {warmup}s --duration {duration}s "
+               f"--set maxBytes=0 --prefix {PREFIX} --keep-topics {broker.topic_options()}")
+    if case.codec:
+        options += f" --set payload=text --set compression={case.codec}"
+    min_free = max(MIN_FREE_BYTES, shutil.disk_usage(DATA).free - bench.RUN_GB * 1e9)
+    output = ""
+    is_full = False
+    with subprocess.Popen([bench.BIN / "loadgen", "run", case.workload, "--json", path, *options.split()],
+                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            for line in process.stdout:
+                output += line
+                if progress := re.match(r" *(\d+) s .* records/s .* in flight", line):
+                    on_second(int(progress[1]))
+                    if not is_full and shutil.disk_usage(DATA).free < min_free:
+                        is_full = True
+                        output += "the run was stopped at RUN_GB or on a nearly full disk; lower RUN_SECONDS\n"
+                        process.send_signal(signal.SIGINT)
+        except BaseException:
+            process.kill()
+            raise
+    return bench.read_report(path, output, **({"ok": False} if is_full else {}))
+
+
+def measure(broker, case, tag):
+    """Returns the results of one run. The counts end with the load, because the work after it is for earlier bytes."""
+    warmup, duration = case.seconds()
+    journals = [path for node in broker.nodes for path in node.dir.glob("data/@journal/*/")]
+    processes = [counters.Counters([node.process.pid], count_enters=False) for node in broker.nodes]
+    totals = []
+    nodes = []
+
+    def on_second(second):
+        if len(totals) == 2 or second < warmup + len(totals) * duration:
+            return
+        for process in processes:
+            if totals:
+                nodes.append(process.finish())
+            else:
+                process.reset()
+        totals.append({**disk.read(), "busy": bench.machine_busy(), **journal_bytes(broker)})
+
+    with counters.DiskCounters(DATA, journals) as disk:
+        report = run_loadgen(broker, case, tag, warmup, duration, on_second)
+    if len(totals) < 2 or not report.get("bytes"):
+        return {"ok": False}
+    counts = {name: value - totals[0][name] for name, value in totals[1].items()}
+    seconds = nodes[0]["seconds"]
+    cores = sum(node["cpu"] for node in nodes) / seconds
+    loadgen_cores = report["own_cpu"]["cores"]
+    # The bytes that were acknowledged between the two readings. loadgen's summary also has the last requests.
+    rows = [row for row in report["series"] if warmup < round(row["second"]) <= warmup + duration]
+    mb = statistics.mean(row["mb_per_s"] for row in rows) * seconds
+    written = [node["written"] / 1e6 for node in nodes]
+    per_mb = lambda name, unit=1: counts[name] / unit / mb / len(nodes) if name in counts else None
+    batch_bytes = counts.get("appended", 0) + counts.get("bypassed", 0)
+    return {
+        "ok": report["ok"], "mb_per_s": mb / seconds,
+        "p50_ms": report["latency"]["p50_ms"], "p99_ms": report["latency"]["p99_ms"],
+        "end_to_end_p99_ms": report["end_to_end"]["p99_ms"],
+        "cores": cores, "cpu_s_per_gb": cores * seconds / mb * 1e3, "loadgen_cores": loadgen_cores,
+        "written_per_byte": statistics.mean(written) / mb, "max_written_per_byte": max(written) / mb,
+        "device_written_per_byte": per_mb("device_written", 1e6),
+        **{f"{name}_per_mb": per_mb(name) for name in ("flushes", "outside_flushes", "device_flushes")},
+        "bypassed_share": counts["bypassed"] / batch_bytes if batch_bytes else None,
+        "others_busy": round(max(0.0, counts["busy"] / seconds - cores - loadgen_cores) / bench.CPUS, 2),
+    }
+
+
+def all_answer(broker, topics):
+    """Returns True if the leader of every partition reports its log end."""
+    latest = lambda numbers: [{"PartitionIndex": number, "Timestamp": -1} for number in numbers]
+    request = {"ReplicaId": -1, "Topics": [{"Name": name, "Partitions": latest(topics[name])} for name in topics]}
+    answered = set()
+    for node in broker.nodes:
+        with contextlib.closing(wire.Client(node.port)) as client:
+            answered |= {(topic["Name"], part["PartitionIndex"])
+                         for topic in client.request("ListOffsets", 1, request)["Topics"]
+                         for part in topic["Partitions"] if part["ErrorCode"] == wire.NONE}
+    return len(answered) == sum(map(len, topics.values()))
+
+
+def measure_restart(broker, case, tag):
+    """Kills all nodes under load, and returns the time until all partitions answer."""
+    kill_at, _ = case.seconds()
+    values = {}
+
+    def on_second(second):
+        if values or second < kill_at:
+            return
+        topics = partitions(broker)
+        begun = time.monotonic()
+        broker.kill()
+        broker.launch()
+        wait_until("an answer from all partitions", lambda: all_answer(broker, topics), interval_s=0.02)
+        values["restart_s"] = time.monotonic() - begun
+
+    report = run_loadgen(broker, case, tag, 0, kill_at + 2, on_second)
+    gaps = [gap["to_s"] - gap["from_s"] for gap in report.get("gaps", [])]
+    return {**values, "ok": report["ok"] and bool(values), "gap_s": max(gaps, default=None)}
+
+
+def measure_quick_start(broker):
+    """Follows the quick start of README.md, and returns the size of the data directory."""
+    address = f"127.0.0.1:{broker.port}"
+    for command in ["create", "produce", "consume"]:
+        subprocess.run([broker.binary, "topic", command, "greetings", "--bootstrap-server", address],
+                       input=b"hello\n", stdout=subprocess.DEVNULL, check=True)
+    load = subprocess.run([bench.BIN / "loadgen", "run", "--quiet", "--bootstrap", address], stdout=subprocess.DEVNULL)
+    data = broker.dir / "data"
+    wait_until("the deletion of loadgen's topic", lambda: not any(data.glob("loadgen-*")), bench.FILES_GONE_SECONDS)
+    wait_for_trash(broker)
+    return {"ok": load.returncode == 0, "data_mb": size_mib(data) * 2**20 / 1e6}
+
+
+def warm_up(kafka, cases):
+    """Saturates Kafka with the workloads of `cases` in turn, until a pass is at most 2% faster than the one before."""
+    names = dict.fromkeys(case.workload + (f"+{case.codec}" if case.codec else "") for case in cases)
+    # Creating and deleting its partitions takes longer than a step. Each run also has a warm-up of its own.
+    names = [name for name in names if not name.startswith("many-partitions")] or list(names)
+    step = max(1, round(min(15, data_path.MAX_KAFKA_WARMUP) / len(names)))
+    end = time.monotonic() + data_path.MAX_KAFKA_WARMUP
+    rates = []
+    is_rising = lambda: len(rates) < 2 or rates[-1] > 1.02 * rates[-2]
+
+    def mb_per_s(name):
+        report = run_loadgen(kafka, Case(name), "warm-up", 0, step)
+        if not report["ok"]:
+            sys.exit("kafka failed during the warm-up")
+        (OUT / "raw" / "warm-up.json").unlink()
+        delete_topics(kafka)
+        return report["mb_per_s"]
+
+    while is_rising() and time.monotonic() < end:
+        rates.append(statistics.geometric_mean([mb_per_s(name) for name in names]))
+    print(f"kafka is {'NOT YET ' if is_rising() else ''}warm; MB/s:", *map(round, rates), flush=True)
+
+
+def create(name, nodes=1):
+    """Returns a contestant that is not yet started."""
+    if name == "kafka":
+        # By default, every new consumer group waits for three seconds before a run.
+        return bench.Kafka(name, settings={"group.initial.rebalance.delay.ms": 0})
+    node = lambda: bench.Corelog(name, BASE) if name == "base" else bench.Corelog(name, flags=compare_builds.NEW_FLAGS)
+    return bench.Cluster([node() for _ in range(nodes)]) if nodes > 1 else node()
+
+
+def run_once(case, name, number, lasting, disk):
+    """Measures one run and deletes its data. `lasting` has the brokers that outlive a run, by name."""
+    broker = lasting.get(name) or create(name, case.nodes)
+    tag = f"sustained-{case.name}-{name}-{number}"
+    disk.settle(0 if case.rate else case.seconds()[0])
+    with contextlib.nullcontext() if name in lasting else bench.running([broker]):
+        try:
+            if case.workload == "quick-start":
+                values = measure_quick_start(broker)
+            else:
+                bench.wait_for_quiet()
+                values = (measure_restart if case.kills else measure)(broker, case, tag)
+        except (Failure, OSError, EOFError) as error:  # a broker has exited or hangs
+            print(f"{tag}: {error!r}", file=sys.stderr)
+            values = {"ok": False}
+        if not values["ok"]:
+            for node in broker.nodes:
+                shutil.copy(node.broker.log, OUT / f"{tag}-{node.id}.log")
+        if name in lasting:
+            delete_topics(broker)
+    disk.note_deletion()
+    return values
+
+
+Step = collections.namedtuple("Step", "case contestants rounds")
+
+
+def plan(words):
+    """Returns the steps for the groups and cases of the command line."""
+    if unknown := set(CONTESTANTS) - {"new", "aged", "kafka", *(["base"] if BASE else [])}:
+        sys.exit(f"unknown contestant {unknown.pop()}; expected new, aged, kafka, or base together with BASE")
+    steps = {}
+    for word in words:
+        cases = targets.NEEDS if word == "targets" else dict.fromkeys(GROUPS.get(word, [word]), CONTESTANTS)
+        for name, needed in cases.items():
+            case = Case(name)
+            contestants = [one for one in CONTESTANTS if one in needed and case.accepts(one)]
+            is_single = name == "quick-start" or (word == "targets" and case.nodes > 1)
+            steps[name] = Step(case, contestants, 1 if is_single else ROUNDS)
+    return [step for step in steps.values() if step.contestants]
+
+
+def run(steps, results):
+    disk = Disk()
+    lasting = {}
+    with contextlib.ExitStack() as stack:
+        for index, (case, contestants, rounds) in enumerate(steps):
+            cases_left = lambda name: [step.case for step in steps[index:] if name in step.contestants]
+            for name in ("kafka", "aged"):
+                if name in lasting and not cases_left(name):
+                    lasting.pop(name).stop()
+                    disk.note_deletion()
+                elif name in contestants and name not in lasting:
+                    lasting[name] = create(name)
+                    stack.enter_context(bench.running([lasting[name]]))
+                    if name == "kafka":
+                        warm_up(lasting[name], cases_left(name))
+                    else:
+                        compare_builds.age(lasting[name])
+                        wait_for_trash(lasting[name])
+                    disk.note_deletion()
+            for number in range(1, rounds + 1):
+                disk_rate = disk.durable_mb_per_s() if case.name in SATURATED else None
+                # Alternate the order, so that no broker always runs after another's writes.
+                for name in contestants if number % 2 else reversed(contestants):
+                    values = run_once(case, name, number, lasting, disk)
+                    if disk_rate and values["ok"]:
+                        written = values["mb_per_s"] * values["written_per_byte"]
+                        values.update(disk_mb_per_s=disk_rate, disk_share=written / disk_rate)
+                    results.add_run(case, name, number, values)
+
+
+def main():
+    steps = plan(sys.argv[1:] or ["targets"])
+    bench.prepare(f"{RUN_SECONDS} s saturated, of which the second half counts, or {bench.SECONDS} s at a fixed rate")
+    seconds = sum(sum(step.case.seconds()) * len(step.contestants) * step.rounds for step in steps)
+    print(f"about {seconds / 60:.0f} min of load, plus warming up and settling:",
+          *(f"{step.case.name} ({', '.join(step.contestants)})" for step in steps), sep="\n  ", flush=True)
+    results = Results()
+    try:
+        run(steps, results)
+    finally:
+        shutil.rmtree(DATA, ignore_errors=True)
+    results.save_medians()
+    return targets.report(results) or not os.environ.get("BUDGETS")
+
+
+if __name__ == "__main__":
+    exit_on_sigterm()
+    sys.exit(0 if main() else 1)

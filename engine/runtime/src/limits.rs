@@ -25,10 +25,10 @@ pub const MAX_OVERSIZED_TURN: Duration = Duration::from_secs(20);
 
 /// The measured memory use of one idle partition, in bytes, including its entries in the in-memory cluster metadata. A
 /// broker's partition limit is the memory available for partitions divided by this value.
-pub const PARTITION_BYTES: usize = 2_750;
+pub const PARTITION_BYTES: usize = 2_800;
 
 /// The approximate size of a partition's record in the metadata log, in bytes.
-pub const PARTITION_RECORD_BYTES: usize = 100;
+pub const PARTITION_RECORD_BYTES: usize = 120;
 
 /// The measured number of copies of a topic's name: in the metadata and its indexes, in the statistics, and in paths.
 pub const TOPIC_NAME_COPIES: usize = 7;
@@ -42,7 +42,7 @@ pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
 pub const INTERNAL_PARTITIONS: usize = 200;
 
-/// The bytes of partition records, for about 11,000 partitions, after which a change such as a failover continues in
+/// The bytes of partition records, for about 8,000 partitions, after which a change such as a failover continues in
 /// another metadata log entry. Nodes decode and apply an entry without yielding, and no other change can overtake it.
 pub const METADATA_ENTRY_BYTES: usize = 1 << 20;
 

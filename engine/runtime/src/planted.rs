@@ -267,6 +267,9 @@ pub enum Bug {
     ///
     /// The truncation model in `engine/model` calls it `move-undrained`.
     TakenOverWithoutCopy,
+    /// Deliberate bug: a broker that becomes a replica again gets a new slot. Another shard then creates a second log,
+    /// which loses against the first at the next recovery.
+    ReturningReplicaChangesSlot,
     /// Deliberate bug: a log truncation takes two journal writes instead of one, so a crash can leave it half done.
     /// When a truncation cuts through batches that share one checksum, the rest of those batches must be written
     /// together with it.

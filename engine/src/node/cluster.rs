@@ -108,8 +108,15 @@ fn suspect_logs(recovered: &Recovered, journals_lost: bool, generation: Option<u
         only_known: may_be_incomplete.then(|| logs_where(|_| true)),
         with_gaps: logs_where(has_hole),
         disk_generation: generation,
-        relies_on_other_replicas: false,
+        ..SuspectLogs::default()
     }
+}
+
+/// Returns the recovered logs for which `broker` has no slot, although their partitions exist.
+fn logs_without_slot(recovered: &Recovered, image: &MetadataImage, broker: i32) -> BTreeSet<PartitionId> {
+    let misses_slot =
+        |id: &PartitionId| image.partition(id.topic_id, id.partition).is_some_and(|state| state.slot(broker).is_none());
+    recovered.logs.keys().copied().filter(misses_slot).collect()
 }
 
 /// Logs a warning if the minimum ISR setting `name=value` from this node's startup configuration is not in effect for
@@ -164,7 +171,7 @@ fn warn_about_shutdown(image: &MetadataImage, own: i32) {
 impl Core {
     /// Registers this broker with the controller, and returns the cluster metadata. The registration lists the logs
     /// that may have lost data, and those whose directories are missing. If `journals_lost` is true, that includes
-    /// every partition that recovery did not find.
+    /// every partition that recovery did not find. The broker has a slot for each of its logs in the returned metadata.
     ///
     /// The returned metadata is never older than what the broker saw before it restarted, provided that it still has
     /// the same disk.
@@ -191,8 +198,15 @@ impl Core {
         }
         suspects.with_gaps.extend(&without_files);
         suspects.relies_on_other_replicas = journals_lost && !config.accept_loss;
+        suspects.without_slot = logs_without_slot(recovered, &member.image(), config.node_id);
         self.unless_expelled(member.register(broker, suspects, config.accept_loss)).await?;
         let image = member.start_publishing();
+        // A log cannot change its shard later, so its slot must be known now.
+        if !logs_without_slot(recovered, &image, config.node_id).is_empty() {
+            let reason = "a partition of which this broker has an old log was created again while the broker was \
+                          starting; start the broker again";
+            return Err(StartError(reason.to_owned()));
+        }
         let is_not_electable = |id: &&PartitionId| {
             image
                 .partition(id.topic_id, id.partition)

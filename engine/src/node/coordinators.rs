@@ -12,7 +12,7 @@ use crate::coordinator::{self, CoordinatorKind, partition_of};
 use crate::io::local::Receiver;
 use crate::metadata::image::{MetadataImage, Topic};
 use crate::protocol::ErrorCode;
-use crate::shard::message::{PartitionId, Reply, Request, owner};
+use crate::shard::message::{PartitionId, Reply, Request};
 
 /// The error returned when a coordinator request gets no reply because the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -159,7 +159,7 @@ impl PendingReply {
 /// Sends a request to the local coordinator that owns the internal topic partition `id`. The request is sent
 /// immediately, not when the reply is awaited.
 pub fn send_to_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
-    PendingReply(core.request(owner(id, core.shards()), Request::Coordinate(id, request)))
+    PendingReply(core.request(core.shard_of(id), Request::Coordinate(id, request)))
 }
 
 /// Sends a request to this broker's coordinator for `key` and waits for the reply, which is `NOT_COORDINATOR` if the

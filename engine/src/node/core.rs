@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::log::segment::trash::Trash;
 use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
-use crate::shard::message::{Produce, Reply, Request, owner};
+use crate::shard::message::{Produce, Reply, Request};
 use crate::shard::node_events::NodeEvents;
 use crate::shard::rate_limits::NodeRateLimiters;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
@@ -41,6 +41,7 @@ use crate::memory::{self, Allowance, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
+use crate::metadata::partitions::PartitionState;
 use crate::protocol::ApiError;
 use crate::quorum::member::{Lease, Member};
 
@@ -263,6 +264,18 @@ impl Core {
         self.0.config.shards
     }
 
+    /// Returns the shard to which requests for a partition go. If this broker has no log of the partition, that shard
+    /// rejects them.
+    pub fn shard_of(&self, id: PartitionId) -> usize {
+        self.0.published.borrow().shard_on(id, self.0.config.node_id, self.shards())
+    }
+
+    /// Like [`Core::shard_of`], for a caller that has already looked up the partition.
+    #[inline]
+    pub fn shard_of_state(&self, state: &PartitionState) -> usize {
+        state.shard_on(self.0.config.node_id, self.0.config.shards)
+    }
+
     /// Returns the node's static configuration.
     pub(crate) fn config(&self) -> &NodeConfig {
         &self.0.config
@@ -340,7 +353,7 @@ impl Core {
     pub(super) fn send_to_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         match self.config().cluster {
             Some(_) => self.shard().send_to_leader(id, request),
-            None => self.request(owner(id, self.shards()), request),
+            None => self.request(self.shard_of(id), request),
         }
     }
 
@@ -396,13 +409,18 @@ impl Core {
         receiver
     }
 
-    /// Sends each batch of `produce` to the shard that owns its partition, without waiting. Batches enter a partition
-    /// in the order of these calls. `completed` is notified when the last result has arrived.
-    pub fn produce(&self, produce: Produce, completed: &Notify) -> PendingProduce {
+    /// Sends each batch of `produce` to its entry in `shards`, without waiting. Batches enter a partition in the
+    /// order of these calls. `completed` is notified when the last result has arrived.
+    pub fn produce(
+        &self,
+        produce: Produce,
+        mut shards: impl Iterator<Item = usize>,
+        completed: &Notify,
+    ) -> PendingProduce {
         let Produce { acks, version, origin, sent_at, deadline, parts } = produce;
         let pending = self.0.exchange.begin(parts.len(), completed);
         for (index, part) in parts.into_iter().enumerate() {
-            let shard = owner(part.id, self.shards());
+            let shard = shards.next().expect("every batch has a shard");
             let batch =
                 ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to: pending.address(index) };
             self.count_routed(shard);

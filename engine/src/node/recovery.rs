@@ -11,7 +11,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::shard::message::owner;
 use crate::shard::replicas::Cluster;
 use crate::shard::storage::JournalDisk;
 use crate::shard::storage::data_dirs::DataDirs;
@@ -246,7 +245,8 @@ impl Core {
                 log.accept_loss();
             }
             let id = log.id;
-            assert_eq!(owner(id, config.shards), io.core(), "{} was recovered on the wrong shard", log.name);
+            let state = &topic.partitions[id.partition as usize];
+            assert_eq!(self.shard_of_state(state), io.core(), "{} was recovered on the wrong shard", log.name);
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, topic_config) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.resolve(&topic.configs))));
             shard.add_partition(topic, &topic_config, log, assignment);

@@ -37,7 +37,7 @@ pub use crate::remote::settings::SavedSetting;
 pub use crate::remote::verify::Verified;
 use crate::remote::verify::{self, REQUEST_BYTES};
 pub use crate::shard::message::{AdoptionEffect, TierStatus};
-use crate::shard::message::{Reply, Request, owner};
+use crate::shard::message::{Reply, Request};
 
 /// One step of a `corelog remote` command. Each variant names the type of its response.
 #[derive(Debug, Serialize, Deserialize)]
@@ -357,7 +357,7 @@ impl RemoteAdmin {
         if let Some(manifest) = candidate.as_ref().map(|it| &it.manifest) {
             (next.start, next.end, next.end_epoch) = (next.start.max(manifest.start), manifest.end, manifest.end_epoch);
         }
-        let reply = self.core.request(owner(id, self.core.shards()), Request::AdoptionEffect(id, Box::new(next))).await;
+        let reply = self.core.request(self.core.shard_of(id), Request::AdoptionEffect(id, Box::new(next))).await;
         let Some(Reply::AdoptionEffect(Some(effect))) = reply else {
             return Err(ApiError::new(ErrorCode::NotLeaderOrFollower, "The partition has moved; try again."));
         };

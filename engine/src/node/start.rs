@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use crate::link::frame::Sender;
 use crate::quorum::member::Member;
-use crate::shard::message::owner;
 use crate::shard::node_events::NodeEvents;
 use crate::shard::rate_limits::NodeRateLimiters;
 use crate::shard::storage::hung_disks::DiskReports;
@@ -260,7 +259,7 @@ impl Core {
         result.map(|()| recovery::combine(readings))
     }
 
-    /// Hands each recovered partition log to the shard (CPU core) that owns it, at startup.
+    /// Hands each recovered partition log to the shard of its slot. Only here can a log change its shard.
     ///
     /// Waits until every shard has durably rewritten the records that existed only in the previous run's write-ahead
     /// journals. The old journal files are then recycled or deleted. Returns the other messages that arrived meanwhile.
@@ -317,7 +316,7 @@ impl Core {
             has_unknown_loss,
             clock_s,
             keeps_reserve_reduced: was_reduced && has_released,
-            locations: locations.for_shard(shard, shards),
+            locations: locations.filtered(|id| image.shard_on(id, self.config().node_id, shards) == shard),
             sender,
             node_events: node_events.clone(),
             rate_limiters: rate_limiters.clone(),
@@ -326,8 +325,8 @@ impl Core {
         };
         let mut starts: Vec<ShardRecovery> = (0..shards).map(start).collect();
         for (id, log) in logs {
-            if image.has_partition(id.topic_id, id.partition) {
-                starts[owner(id, shards)].logs.push(log);
+            if let Some(state) = image.partition(id.topic_id, id.partition) {
+                starts[self.shard_of_state(state)].logs.push(log);
             }
         }
         for (shard, start) in starts.into_iter().enumerate() {

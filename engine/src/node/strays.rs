@@ -25,7 +25,6 @@ use crate::log::segment::trash::Trash;
 use crate::log::segment::{Segment, SegmentName};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::Uuid;
-use crate::shard::message::owner;
 use crate::shard::storage::data_dirs::FoundDir;
 use crate::shard::storage::removal::{PENDING_DELETE_PREFIX, delete_renamed, remove_partition_dir};
 
@@ -97,9 +96,9 @@ pub(super) struct PartitionLocations {
 }
 
 impl PartitionLocations {
-    /// Returns the directory locations of only those partitions that `shard` owns.
-    pub(super) fn for_shard(&self, shard: usize, shards: usize) -> PartitionLocations {
-        let is_own = |id: &PartitionId| owner(*id, shards) == shard;
+    /// Returns the directory locations of only those partitions that pass `is_own`.
+    pub(super) fn filtered(&self, is_own: impl Fn(PartitionId) -> bool) -> PartitionLocations {
+        let is_own = |id: &PartitionId| is_own(*id);
         PartitionLocations {
             found: self.found.iter().filter(|(id, _)| is_own(id)).map(|(id, found)| (*id, *found)).collect(),
             recreated: self.recreated.iter().copied().filter(is_own).collect(),

@@ -10,7 +10,7 @@ use engine::protocol::ErrorCode;
 use engine::shard::message::{Produce, ProducePart};
 
 use crate::node::appends::batch;
-use crate::node::broker::Broker;
+use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 #[test]
@@ -36,7 +36,7 @@ fn each_request_times_out_at_its_own_deadline() {
                 deadline: began + timeout,
                 parts: parts.into(),
             };
-            waiting.push((timeout, core.produce(produce, &Notify::default())));
+            waiting.push((timeout, send_batches(&core, produce, &Notify::default())));
         }
         let mut results = Vec::new();
         // Await the short timeouts first, so that the long ones do not distort their measured time.

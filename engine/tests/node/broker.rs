@@ -9,12 +9,19 @@ use engine::io::sim::{CrashKind, NodeId, World};
 use engine::node::{Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
+use engine::shard::exchange::PendingProduce;
 use engine::shard::message::{
     EndTransactionMarker, ListOffset, ListedOffset, MarkerPart, PartitionId, Produce, ProducePart, Produced, Read,
-    ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction, owner,
+    ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction,
 };
 
 use super::test_node::TestNode;
+
+/// Sends each batch of `produce` to the shard of its partition.
+pub(crate) fn send_batches(core: &Core, produce: Produce, completed: &Notify) -> PendingProduce {
+    let shards: Vec<usize> = produce.parts.iter().map(|part| core.shard_of(part.id)).collect();
+    core.produce(produce, shards.into_iter(), completed)
+}
 
 /// A handle to a running node with the topic `t`. Valid until the node crashes.
 pub(crate) struct Broker {
@@ -94,7 +101,7 @@ impl Broker {
     /// Appends batches to partitions and waits for the results.
     pub(crate) fn append(&self, acks: i16, parts: Vec<ProducePart>) -> Vec<Produced> {
         let produce = self.produce_request(acks, parts);
-        self.block_on(|core| async move { core.produce(produce, &Notify::default()).results().await.into_vec() })
+        self.block_on(|core| async move { send_batches(&core, produce, &Notify::default()).results().await.into_vec() })
     }
 
     /// Appends one non-transactional batch with `acks=all`.
@@ -110,7 +117,7 @@ impl Broker {
 
     /// Reads partitions that all belong to one shard.
     pub(crate) fn read_parts(&self, read: Read) -> Vec<ReadPart> {
-        let shard = owner(read.parts[0].id, self.core.shards());
+        let shard = self.core.shard_of(read.parts[0].id);
         match self.request_on_shard(shard, Request::Read(read)) {
             Reply::Read(parts) => parts,
             other => panic!("unexpected reply: {other:?}"),
@@ -121,7 +128,7 @@ impl Broker {
     pub(crate) fn verify(&self, partition: i32, producer: (i64, i16), first_sequence: i32) -> Verification {
         let (id, (producer_id, epoch)) = (self.id(partition), producer);
         let wanted = VerifyTransaction { id, producer_id, epoch, first_sequence, bumps_epoch: true };
-        match self.request_on_shard(owner(id, self.core.shards()), Request::VerifyTransactions(vec![wanted])) {
+        match self.request_on_shard(self.core.shard_of(id), Request::VerifyTransactions(vec![wanted])) {
             Reply::VerifyTransactions(results) => results[0].expect("the partition is here"),
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -132,7 +139,7 @@ impl Broker {
         let (id, (producer_id, producer_epoch)) = (self.id(partition), producer);
         let marker = EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch: 0 };
         let parts = vec![MarkerPart { id, marker, bumped: true }];
-        match self.request_on_shard(owner(id, self.core.shards()), Request::WriteMarkers(parts)) {
+        match self.request_on_shard(self.core.shard_of(id), Request::WriteMarkers(parts)) {
             Reply::WriteMarkers(results) => results[0],
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -142,7 +149,7 @@ impl Broker {
     pub(crate) fn offset_at(&self, partition: i32, timestamp: i64, read_committed: bool) -> ListedOffset {
         let id = self.id(partition);
         let part = ListOffset { id, current_leader_epoch: -1, timestamp, read_committed, allow_follower: false };
-        match self.request_on_shard(owner(id, self.core.shards()), Request::ListOffsets(vec![part])) {
+        match self.request_on_shard(self.core.shard_of(id), Request::ListOffsets(vec![part])) {
             Reply::ListOffsets(mut listed) => listed.remove(0),
             other => panic!("unexpected reply: {other:?}"),
         }

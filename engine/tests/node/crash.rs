@@ -16,8 +16,9 @@ use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, batches};
-use engine::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, owner};
+use engine::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request};
 
+use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 5;
@@ -83,7 +84,7 @@ async fn produce_forever(io: Io, core: Core, history: Rc<RefCell<History>>, part
             deadline,
             parts: [part].into(),
         };
-        let results = core.produce(request, &Notify::default()).results().await;
+        let results = send_batches(&core, request, &Notify::default()).results().await;
         if results[0].error != ErrorCode::None {
             return;
         }
@@ -99,7 +100,7 @@ async fn read_all(core: Core, partition: i32) -> BTreeMap<i64, String> {
         let offset = values.last_key_value().map_or(0, |(offset, _)| offset + 1);
         let from = ReadFrom::new(id, offset, 1 << 20);
         let read = Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts: vec![from] };
-        let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), Request::Read(read)).await else {
+        let Some(Reply::Read(parts)) = core.request(core.shard_of(id), Request::Read(read)).await else {
             panic!("a running node replies");
         };
         assert_eq!(parts[0].error, ErrorCode::None, "partition {partition} at {offset}");

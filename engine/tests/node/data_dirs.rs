@@ -8,7 +8,7 @@ use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, Read, Reply, Request, owner};
+use engine::shard::message::{PartitionId, Read, Reply, Request};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -207,7 +207,7 @@ fn move_is_rejected_without_space_on_target() {
     }
     world.run_for(Duration::from_secs(5));
     world.fill_disk(node, 5_000_000);
-    let shard = owner(id, 2);
+    let shard = broker.core.shard_of(id);
     for to in 0..2 {
         let moved =
             broker.block_on(move |core| async move { core.request(shard, Request::MoveLogs(vec![(id, to)])).await });
@@ -226,7 +226,7 @@ fn partition_moves_and_reports_its_directory() {
     let broker = Broker::start(world.clone(), node, config(&["/one", "/two", "/old"], 1), PARTITIONS, &[]);
     append_to_all(&broker, 0..5);
     let move_to = |id: PartitionId, to| {
-        let shard = owner(id, 2);
+        let shard = broker.core.shard_of(id);
         let moved =
             broker.block_on(move |core| async move { core.request(shard, Request::MoveLogs(vec![(id, to)])).await });
         let Some(Reply::MoveLogs(moved)) = moved else { panic!("unexpected reply type") };
@@ -271,7 +271,9 @@ fn a_move_that_meets_an_error_loses_nothing() {
         let to = usize::from(partitions_in(&world, node, "/two/t-0") == 0);
         let now = world.disk_operations(node);
         world.fail_operations(node, now + nth..now + nth + 1, 5);
-        broker.block_on(move |core| async move { core.request(owner(id, 2), Request::MoveLogs(vec![(id, to)])).await });
+        broker.block_on(
+            move |core| async move { core.request(core.shard_of(id), Request::MoveLogs(vec![(id, to)])).await },
+        );
         world.run_for(Duration::from_secs(3));
         world.fail_operations(node, 0..0, 0);
         broker.stop();
@@ -295,8 +297,9 @@ fn partition_with_lost_segment_can_move() {
     let from = usize::from(partitions_in(&world, node, "/two") == 1);
     let [old, new] = [from, 1 - from].map(|number| ["/one", "/two"][number]);
     world.lose_file(node, &Path::new(old).join("t-0/00000000000000000002.log")).expect("a segment");
-    let moved = broker
-        .block_on(move |core| async move { core.request(owner(id, 2), Request::MoveLogs(vec![(id, 1 - from)])).await });
+    let moved = broker.block_on(move |core| async move {
+        core.request(core.shard_of(id), Request::MoveLogs(vec![(id, 1 - from)])).await
+    });
     assert!(matches!(moved, Some(Reply::MoveLogs(moved)) if moved == [ErrorCode::None]));
     world.run_for(Duration::from_secs(10));
     assert_eq!([old, new].map(|dir| partitions_in(&world, node, dir)), [0, 1]);
@@ -424,8 +427,9 @@ fn concurrent_moves_do_not_overfill_target() {
     let used = || world.files(node).iter().filter(|(path, _)| is_copy(path)).map(|(_, len)| len).sum::<u64>();
     let (before, mut max) = (used(), 0);
     for id in [0, 1].map(|partition| broker.id(partition)) {
-        let moved = broker
-            .block_on(move |core| async move { core.request(owner(id, 2), Request::MoveLogs(vec![(id, 1)])).await });
+        let moved = broker.block_on(move |core| async move {
+            core.request(core.shard_of(id), Request::MoveLogs(vec![(id, 1)])).await
+        });
         assert!(matches!(moved, Some(Reply::MoveLogs(moved)) if moved == [ErrorCode::None]));
     }
     world.run_until(Duration::from_secs(10), || {

@@ -12,7 +12,7 @@ use engine::metadata::Settings;
 use engine::node::{MaxDisk, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, Reply, Request, owner};
+use engine::shard::message::{PartitionId, Reply, Request};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -211,7 +211,6 @@ fn produce_is_rejected_while_nothing_can_be_deleted() {
     // The log counts again for the output of its compaction, and preallocates.
     assert!(accepted >= 60, "only {accepted} batches were accepted");
     assert_ne!(broker.append_keyed(broker.id(0), 0), ErrorCode::None, "appends to other topics must be rejected too");
-    assert!(broker.core.shards() > owner(kept, broker.core.shards()));
     broker.control(ControllerRequest::DeleteTopics(vec![TopicName {
         name: Some("kept".into()),
         ..TopicName::default()

@@ -16,9 +16,9 @@ use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, ProducePart, Reply, Request, owner};
+use engine::shard::message::{PartitionId, ProducePart, Reply, Request};
 
-use crate::node::broker::Broker;
+use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 3;
@@ -400,7 +400,7 @@ fn externally_filled_disk_blocks_only_its_partitions() {
         let broker = start_on_two_disks(&world, node);
         let [others, ids] = broker.by_disk();
         // Use partitions of core 0, whose journal is on the disk that stays writable.
-        let is_free = |id: &&PartitionId| owner(**id, 2) == 0;
+        let is_free = |id: &&PartitionId| broker.core.shard_of(**id) == 0;
         let (others, ids): (Vec<_>, Vec<_>) =
             (others.iter().filter(is_free).collect(), ids.iter().filter(is_free).collect());
         // Create segments whose indexes no checkpoint has written yet.
@@ -429,8 +429,9 @@ fn backpressure_on_one_disk_does_not_delay_another() {
     let broker = start_on_two_disks(&world, node);
     let [others, ids] = broker.by_disk();
     while broker.append_large(ids[0]) == ErrorCode::None {}
-    let of_core =
-        |ids: &[PartitionId]| *ids.iter().find(|id| owner(**id, 2) == 0).expect("core 0 has a partition on each disk");
+    let of_core = |ids: &[PartitionId]| {
+        *ids.iter().find(|id| broker.core.shard_of(**id) == 0).expect("core 0 has a partition on each disk")
+    };
     let (other, full) = (of_core(&others), of_core(&ids));
     let began = world.now();
     for _ in 0..20 {
@@ -438,7 +439,7 @@ fn backpressure_on_one_disk_does_not_delay_another() {
         large.append(0, None, Some(&[1; 400_000]), &[]);
         let parts = vec![ProducePart { id: full, records: large.finish().into(), guard: None }];
         let produce = broker.produce_request(-1, parts);
-        broker.block_on(move |core| async move { drop(core.produce(produce, &Notify::default())) });
+        broker.block_on(move |core| async move { drop(send_batches(&core, produce, &Notify::default())) });
         assert_eq!(broker.append_large(other), ErrorCode::None);
     }
     let took = world.now().since(began);

@@ -28,9 +28,10 @@ use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchView, Records, batches};
 use engine::shard::message::{
-    DeleteRecords, PartitionId, Produce, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, owner,
+    DeleteRecords, PartitionId, Produce, ProducePart, Read, ReadFrom, ReadPart, Reply, Request,
 };
 
+use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;
 use crate::rng::Rng;
 
@@ -217,7 +218,7 @@ impl Client {
     }
 
     async fn request(&self, id: PartitionId, request: Request) -> Option<Reply> {
-        self.core.request(owner(id, self.core.shards()), request).await
+        self.core.request(self.core.shard_of(id), request).await
     }
 
     /// Runs random operations until the node stops or an operation fails.
@@ -336,7 +337,7 @@ impl Client {
             deadline,
             parts: parts.into(),
         };
-        let results = self.core.produce(request, &Notify::default()).results().await;
+        let results = send_batches(&self.core, request, &Notify::default()).results().await;
         assert_ne!(
             results[0].error,
             ErrorCode::OutOfOrderSequenceNumber,

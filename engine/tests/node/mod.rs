@@ -25,6 +25,7 @@ mod oversized;
 mod rate_limits;
 mod reads;
 mod segments;
+mod slots;
 mod slow_path;
 mod test_node;
 mod transaction_coordinator;

@@ -11,7 +11,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec, TimestampType, batches};
 use engine::shard::message::{Produce, ProducePart, Read, ReadPart};
 
-use crate::node::broker::Broker;
+use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 const MIB: usize = 1 << 20;
@@ -72,7 +72,7 @@ fn waiting_batch_does_not_block_the_holder_of_the_allowance() {
     let holding = produce(1, permit.attach(bytes));
     let errors = broker.block_on(|core| async move {
         let notify = Notify::default();
-        let [waiting, holding] = [waiting, holding].map(|produce| core.produce(produce, &notify));
+        let [waiting, holding] = [waiting, holding].map(|produce| send_batches(&core, produce, &notify));
         [holding.results().await[0].error, waiting.results().await[0].error]
     });
     assert_eq!(errors, [ErrorCode::None; 2]);

@@ -10,7 +10,7 @@ use engine::metadata::Settings;
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
-use engine::shard::message::{Reply, Request, owner};
+use engine::shard::message::{Reply, Request};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -89,7 +89,7 @@ fn log_directory_moves_run_at_the_brokers_limit() {
             let (id, to) =
                 (broker.id(partition), usize::from(segment_bytes(&broker, &format!("/one/t-{partition}/")) > 0));
             let request = Request::MoveLogs(vec![(id, to)]);
-            let moved = broker.block_on(move |core| async move { core.request(owner(id, SHARDS), request).await });
+            let moved = broker.block_on(move |core| async move { core.request(core.shard_of(id), request).await });
             assert!(matches!(moved, Some(Reply::MoveLogs(moved)) if moved == [ErrorCode::None]));
         }
         let expected = f64::from(BATCHES) * VALUE_BYTES as f64 / RATE as f64;

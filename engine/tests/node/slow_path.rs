@@ -13,6 +13,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec};
 use engine::shard::message::{Origin, PartitionId, Produce, ProducePart};
 
+use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 8;
@@ -29,7 +30,8 @@ fn send(core: &Core, origin: Origin, parts: Vec<(i32, Bytes)>) -> impl Future<Ou
     let part = |(partition, records)| ProducePart { id: PartitionId { topic_id, partition }, records, guard: None };
     let parts = parts.into_iter().map(part).collect();
     let deadline = core.io().now() + Duration::from_secs(30);
-    let reply = core.produce(
+    let reply = send_batches(
+        core,
         Produce { acks: -1, version: 12, origin, sent_at: Default::default(), deadline, parts },
         &Notify::default(),
     );

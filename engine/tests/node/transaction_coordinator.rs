@@ -19,9 +19,10 @@ use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{
     ListOffset, PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, Verification, VerificationGuard,
-    VerifyTransaction, owner,
+    VerifyTransaction,
 };
 
+use crate::node::broker::send_batches;
 use crate::node::committed::consume_committed;
 use crate::node::test_node::TestNode;
 
@@ -62,7 +63,7 @@ impl Client {
         let topic_id = self.core.image().topic(TRANSACTION_TOPIC).ok_or(ErrorCode::NotCoordinator)?.id;
         let id = PartitionId { topic_id, partition: partition_of(&self.name, COORDINATORS as usize) };
         let request = Request::Coordinate(id, coordinator::Request::Transaction(request));
-        match self.core.request(owner(id, self.core.shards()), request).await {
+        match self.core.request(self.core.shard_of(id), request).await {
             Some(Reply::Coordinate(coordinator::Reply::Transaction(reply))) => Ok(reply),
             Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
             other => panic!("unexpected reply: {other:?}"),
@@ -99,7 +100,7 @@ impl Client {
     }
 
     async fn request(&self, id: PartitionId, request: Request) -> Reply {
-        self.core.request(owner(id, self.core.shards()), request).await.expect("a running node replies")
+        self.core.request(self.core.shard_of(id), request).await.expect("a running node replies")
     }
 
     /// Adds a partition to the transaction and returns the verification guard, if one is needed. With transaction
@@ -160,7 +161,7 @@ impl Client {
             deadline,
             parts: [part].into(),
         };
-        let results = self.core.produce(produce, &Notify::default()).results().await;
+        let results = send_batches(&self.core, produce, &Notify::default()).results().await;
         assert_ne!(results[0].error, ErrorCode::InvalidTxnState, "{} was verified for {value}", self.name);
         if results[0].error == ErrorCode::None { Ok(()) } else { Err(results[0].error) }
     }
@@ -265,7 +266,7 @@ async fn ends(core: &Core, id: PartitionId) -> (i64, i64) {
         allow_follower: false,
     };
     let request = Request::ListOffsets(vec![part(true), part(false)]);
-    let Some(Reply::ListOffsets(listed)) = core.request(owner(id, core.shards()), request).await else {
+    let Some(Reply::ListOffsets(listed)) = core.request(core.shard_of(id), request).await else {
         panic!("a running node replies");
     };
     (listed[0].offset, listed[1].offset)
@@ -283,7 +284,7 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
             let from = ReadFrom::new(id, offset, 1000);
             let read =
                 Request::Read(Read { read_committed: true, max_bytes: 1000, min_one_batch: true, parts: vec![from] });
-            let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), read).await else {
+            let Some(Reply::Read(parts)) = core.request(core.shard_of(id), read).await else {
                 panic!("a running node replies");
             };
             offset = consume_committed(&parts[0], offset, &mut values);

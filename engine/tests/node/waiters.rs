@@ -5,7 +5,7 @@ use std::time::Duration;
 use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::sim::{Faults, World};
 use engine::node::Core;
-use engine::shard::message::{Await, PartitionId, Request, owner};
+use engine::shard::message::{Await, PartitionId, Request};
 
 use crate::node::test_node::TestNode;
 
@@ -42,7 +42,7 @@ async fn abandon_waits(core: &Core) {
         let ids = (0..PARTITIONS).map(|partition| PartitionId { topic_id, partition });
         let mut waits = Vec::new();
         for shard in 0..core.shards() {
-            let parts: Vec<_> = ids.clone().filter(|id| owner(*id, core.shards()) == shard).map(|id| (id, 0)).collect();
+            let parts: Vec<_> = ids.clone().filter(|id| core.shard_of(*id) == shard).map(|id| (id, 0)).collect();
             let parts = parts.repeat(50);
             waits
                 .push(core.wait(shard, Request::Await(Await { deadline, min_bytes: 1, read_committed: false, parts })));

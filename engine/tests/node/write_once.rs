@@ -16,7 +16,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchView, batches};
 use engine::shard::message::{Produce, ProducePart, Read};
 
-use crate::node::broker::Broker;
+use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 const LARGE: usize = 64_000;
@@ -59,7 +59,7 @@ impl Load {
                     let deadline = sent_at + Duration::from_secs(30);
                     let produce =
                         Produce { acks: -1, version: 12, origin: (0, producer as u64), sent_at, deadline, parts };
-                    let results = core.produce(produce, &Notify::default()).results().await;
+                    let results = send_batches(&core, produce, &Notify::default()).results().await;
                     if results[0].error != ErrorCode::None {
                         return;
                     }

@@ -12,7 +12,7 @@ use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, batches};
 use engine::shard::message::{
     EndTransactionMarker, MarkerPart, PartitionId, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
-    VerifyTransaction, owner,
+    VerifyTransaction,
 };
 
 use super::broker::Broker;
@@ -66,7 +66,7 @@ pub(crate) fn files(world: &World, node: NodeId) -> BTreeMap<PathBuf, Vec<u8>> {
 impl Broker {
     /// Sends a request to the shard that owns `partition`.
     fn request_on_owner(&self, partition: i32, request: Request) -> Reply {
-        let shard = owner(self.id(partition), self.core.shards());
+        let shard = self.core.shard_of(self.id(partition));
         self.block_on(move |core| async move { core.request(shard, request).await.expect("a running node replies") })
     }
 
@@ -207,7 +207,7 @@ async fn read(core: &Core, partition: i32, offset: i64, read_committed: bool) ->
     let id = PartitionId { topic_id: core.image().topic("t").expect("the topic exists").id, partition };
     let from = ReadFrom::new(id, offset, 100_000);
     let read = Read { read_committed, max_bytes: 100_000, min_one_batch: true, parts: vec![from] };
-    match core.request(owner(id, core.shards()), Request::Read(read)).await {
+    match core.request(core.shard_of(id), Request::Read(read)).await {
         Some(Reply::Read(mut parts)) => parts.remove(0),
         other => panic!("unexpected reply: {other:?}"),
     }

@@ -71,6 +71,7 @@ impl AdminClient {
                 id: broker.id,
                 rack: broker.rack,
                 state,
+                shards: 1,
                 disk: dirs.as_deref().and_then(disk),
             });
             for replica in dirs.into_iter().flatten().flat_map(|dir| dir.replicas) {
@@ -84,6 +85,7 @@ impl AdminClient {
                 cluster.partitions.push(Partition {
                     topic: if topic.name == first_topic { 0 } else { number },
                     replicas: it.replicas,
+                    slots: Vec::new(),
                     leader: it.leader,
                     bytes: sizes.get(&name).copied().unwrap_or(0),
                     overhead: 0,

@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine::planted::{Bug, max_detections, plant};
 
 use crate::replicated::tiered::scenarios as tiered;
-use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, disk_limit, resume_deposed_coordinator};
+use crate::replicated::{
+    commit_empty_txn_at_isolated_coordinator, compacted, disk_limit, resume_deposed_coordinator, slots,
+};
 use crate::report::{WorkloadSpec, check_seed, panic_message};
 use crate::{
     COMBINED, COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number,
@@ -179,7 +181,7 @@ fn planted_bugs_are_found() {
 
 #[test]
 fn planted_bugs_of_clusters_are_found_by_scenarios() {
-    let scenarios: [(Bug, fn(), &str); 9] = [
+    let scenarios: [(Bug, fn(), &str); 10] = [
         (Bug::DeposedCoordinatorRejects, commit_empty_txn_at_isolated_coordinator, "reported a fatal producer error"),
         (Bug::WaitingKeepAliveCounts, resume_deposed_coordinator, "right: NotCoordinator"),
         (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "offset gaps may occur only"),
@@ -189,6 +191,7 @@ fn planted_bugs_of_clusters_are_found_by_scenarios() {
         (Bug::CleansBelowHoles, compacted::elect_partial_replica, "a partial replica is not compacted"),
         (Bug::ServesBelowHoles, compacted::read_follower_after_crash, "a state that never existed"),
         (Bug::TransactionsStayOpen, compacted::miss_a_commit_marker, "a transaction is open"),
+        (Bug::ReturningReplicaChangesSlot, slots::move_away_and_back, "has had two records"),
     ];
     assert_detected(&scenarios);
 }

@@ -21,6 +21,7 @@ mod router;
 mod scenarios;
 mod scripted;
 pub(crate) mod sharing;
+pub(crate) mod slots;
 mod stalls;
 pub(crate) mod tiered;
 pub(crate) mod unsafe_recovery;

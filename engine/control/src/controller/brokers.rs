@@ -69,6 +69,9 @@ pub struct SuspectLogs {
     /// True if the broker starts without some of its journals, and without `--accept-loss`, because other brokers have
     /// the affected partitions. Those brokers may be doing the same, so the controller checks this again.
     pub relies_on_other_replicas: bool,
+    /// The logs for which the broker has no slot, because the metadata has lost the reassignment that created them.
+    /// The registration gives them one, so that a later reassignment leads to the shard that has the log.
+    pub without_slot: BTreeSet<PartitionId>,
 }
 
 impl SuspectLogs {
@@ -175,6 +178,11 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
     }
     let partition_records = change_partitions(context, image, image.topics.values(), |partition, state, change| {
+        if suspects.without_slot.contains(&partition) && state.slot(id).is_none() {
+            // The topic id keeps the first partitions of all topics from sharing a shard.
+            let slot = u32::from(partition.topic_id.0[15]) + partition.partition as u32;
+            return Some(change().with_slot(id, slot));
+        }
         let is_last = state.electable().count() == 1;
         let is_lost = state.electable().any(|replica| replica == id)
             && (!is_intact || suspects.loses_eligibility(partition, is_last));

@@ -8,8 +8,8 @@ use std::cell::Cell;
 
 use crate::metadata::partitions::PartitionState;
 
-/// An upper bound on the encoded size of a partition record without its broker ids, in bytes.
-const FIXED_RECORD_BYTES: usize = 72;
+/// An upper bound on the encoded size of a partition record without its broker ids and slots, in bytes.
+const FIXED_RECORD_BYTES: usize = 76;
 
 /// The space left for one request's partition records.
 pub(super) struct EntrySpace {
@@ -25,10 +25,12 @@ impl EntrySpace {
 
     /// Takes the space for the record of `state`. Returns false if the record must wait for a later entry.
     pub(super) fn take(&self, state: &PartitionState) -> bool {
-        let PartitionState { replicas, isr, elr, adding, removing, .. } = state;
+        let PartitionState { replicas, isr, elr, adding, removing, slots, .. } = state;
         let ids: usize = [replicas, isr, elr, adding, removing].iter().map(|ids| ids.len()).sum();
+        // A replica that is being added may not have its slot yet.
+        let slot_bytes = (slots.len() + adding.len()) * size_of::<(i32, u32)>();
         self.has_overflowed.set(self.bytes.get() == 0);
-        self.bytes.update(|bytes| bytes.saturating_sub(FIXED_RECORD_BYTES + ids * size_of::<i32>()));
+        self.bytes.update(|bytes| bytes.saturating_sub(FIXED_RECORD_BYTES + ids * size_of::<i32>() + slot_bytes));
         !self.has_overflowed()
     }
 

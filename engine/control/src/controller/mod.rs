@@ -24,6 +24,7 @@ pub mod request;
 pub mod returning;
 pub mod scram;
 pub mod sessions;
+mod slots;
 mod tokens;
 pub mod topics;
 pub mod voters;
@@ -286,6 +287,7 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
+        slots::assign(&mut context).await;
         let after = match self.try_with_records(&context.records) {
             Ok(after) => after,
             Err(error) => {

@@ -154,6 +154,17 @@ impl<'a> PartitionChange<'a> {
         self.after.adding.sort_unstable();
         self.after.removing.sort_unstable();
         self.after.replicas = [target, &self.after.removing].concat();
+        if planted!(ReturningReplicaChangesSlot) {
+            let returning = self.after.slots.iter_mut().filter(|(id, _)| target.contains(id) && !replicas.contains(id));
+            returning.for_each(|(_, slot)| *slot += 1);
+        }
+        self
+    }
+
+    /// Gives a slot to `broker`, which has none and is no replica.
+    pub(super) fn with_slot(mut self, broker: i32, slot: u32) -> PartitionChange<'a> {
+        assert!(self.after.slot(broker).is_none(), "a broker's slot for a partition never changes");
+        self.after.slots.push((broker, slot));
         self
     }
 

@@ -20,6 +20,7 @@ use crate::protocol::{ApiError, ErrorCode, Uuid};
 mod min_isr;
 mod operations;
 mod placement;
+mod slots;
 
 /// A controller whose records take effect at once.
 struct Cluster {

@@ -51,7 +51,14 @@ fields!(ConfigSynonym { name, value, source });
 fields!(NodeAnnouncement { id, directory_id, address, node_info });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
 fields!(Registration { broker, directories, suspect_logs, is_disk_replaced });
-fields!(SuspectLogs { unverified_ends, only_known, with_gaps, disk_generation, relies_on_other_replicas });
+fields!(SuspectLogs {
+    unverified_ends,
+    only_known,
+    with_gaps,
+    disk_generation,
+    relies_on_other_replicas,
+    without_slot
+});
 fields!(Fencing { brokers, witnesses });
 variants!(ElectionType { 0 => Preferred, 1 => Unclean });
 fields!(Reassignment { topic, partition, replicas });

@@ -24,8 +24,10 @@ use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
 use super::remote::RemoteMetadata;
 use super::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
+use super::slots::ShardCounts;
 use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
+use crate::ids::PartitionId;
 use crate::protocol::Uuid;
 
 /// The maximum number of recently deleted topic ids kept in the metadata. After a crash, a broker uses them to
@@ -74,6 +76,8 @@ pub struct MetadataImage {
     metric_names: Map<(String, String), ()>,
     /// The brokers by id.
     pub brokers: BTreeMap<i32, Arc<Broker>>,
+    /// The number of replicas on each shard of each broker.
+    pub shard_counts: ShardCounts,
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
     /// The former voters that UnregisterController still accepts. They have no other effect on the cluster.
@@ -123,6 +127,7 @@ impl Default for MetadataImage {
             names: Map::default(),
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
+            shard_counts: ShardCounts::default(),
             voters: BTreeMap::new(),
             removed_controllers: BTreeSet::new(),
             node_infos: Map::default(),
@@ -228,6 +233,12 @@ impl MetadataImage {
     #[inline]
     pub fn partition(&self, topic_id: Uuid, partition: i32) -> Option<&PartitionState> {
         self.topics.get(&topic_id)?.partitions.get(usize::try_from(partition).ok()?)
+    }
+
+    /// Like [`PartitionState::shard_on`], for a partition that may not exist.
+    #[inline]
+    pub fn shard_on(&self, id: PartitionId, broker: i32, shards: usize) -> usize {
+        self.partition(id.topic_id, id.partition).map_or(0, |state| state.shard_on(broker, shards))
     }
 
     /// Returns an existing topic whose name collides with `name` in metrics, where '.' and '_' are equivalent.
@@ -362,6 +373,7 @@ impl MetadataImage {
                 // The topic may be unknown: for a deleted topic, a snapshot contains only this record.
                 if let Some(topic) = self.topics.get(id).cloned() {
                     self.partition_count -= topic.partitions.len();
+                    topic.partitions.iter().for_each(|state| self.shard_counts.replace(Some(state), None));
                     self.name_bytes -= topic.name.len();
                     self.topics.remove_mut(id);
                     for partition in self.remote.partitions_of(*id).collect::<Vec<_>>() {
@@ -395,6 +407,7 @@ impl MetadataImage {
             MetadataRecord::RemotePurge { topic_id, is_done: true } => drop(self.remote.purges.remove_mut(topic_id)),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = *next,
             MetadataRecord::RegisterBroker(broker) => {
+                self.shard_counts.register(broker, self.topics.values().flat_map(|topic| &topic.partitions));
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
             }
             MetadataRecord::BrokerStatus { id, status } => {
@@ -402,6 +415,7 @@ impl MetadataImage {
             }
             MetadataRecord::UnregisterBroker { id } => {
                 self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
+                self.shard_counts.unregister(*id);
                 self.prune_node_info(*id);
                 if self.operations.modes.get(id) == Some(&NodeMode::Drained) {
                     self.operations.set_mode(*id, None);
@@ -500,6 +514,7 @@ impl MetadataImage {
             names: _,
             metric_names: _,
             brokers,
+            shard_counts: _,
             voters,
             removed_controllers,
             node_infos,
@@ -634,6 +649,7 @@ impl MetadataImage {
         let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(ApplyError::NoTopic(id))?);
         let index = usize::try_from(partition)
             .map_err(|_| ApplyError::NoPartition { topic: topic.name.to_string(), partition })?;
+        self.shard_counts.replace(topic.partitions.get(index), Some(state));
         match index.cmp(&topic.partitions.len()) {
             Ordering::Less => topic.partitions[index] = state.clone(),
             Ordering::Equal => {
@@ -837,7 +853,7 @@ mod tests {
         let partition = |partition| MetadataRecord::Partition {
             topic_id: id,
             partition,
-            state: PartitionState::new(vec![3], vec![3]),
+            state: PartitionState { slots: vec![(3, partition as u32)], ..PartitionState::new(vec![3], vec![3]) },
         };
         let mut records = vec![
             MetadataRecord::RegisterBroker(Broker { id: 3, ..Broker::default() }),

@@ -18,6 +18,7 @@ pub mod records;
 pub mod remote;
 pub mod scram;
 pub mod session_timing;
+pub mod slots;
 pub mod tokens;
 
 use std::collections::BTreeMap;

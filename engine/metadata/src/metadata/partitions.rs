@@ -45,6 +45,10 @@ pub struct PartitionState {
     /// True if the replicas in `adding` do not raise the minimum ISR size, even where `min.insync.replicas` exceeds the
     /// old replication factor. Operations set this.
     pub keeps_min_isr: bool,
+    /// The id and the *slot* of every broker that is or has been a replica, or that has a log of the partition for
+    /// another reason. The broker's log is on the shard `slot % shards`. An entry never changes, and stays until the
+    /// topic is deleted.
+    pub slots: Vec<(i32, u32)>,
 }
 fields!(PartitionState {
     leader,
@@ -57,11 +61,12 @@ fields!(PartitionState {
     removing,
     unclean_epoch,
     last_known_leader,
-    keeps_min_isr
+    keeps_min_isr,
+    slots
 });
 
 impl PartitionState {
-    /// Creates the state of a new partition, led by the first member of `isr`.
+    /// Creates the state of a new partition, led by the first member of `isr`. Its replicas have no slots yet.
     ///
     /// # Panics
     /// If `isr` is empty.
@@ -90,7 +95,21 @@ impl PartitionState {
         unclean_epoch: NO_EPOCH,
         last_known_leader: NO_LEADER,
         keeps_min_isr: false,
+        slots: Vec::new(),
     };
+
+    /// Returns the slot of `broker`, or `None` if the broker has no log of the partition.
+    #[inline]
+    pub fn slot(&self, broker: i32) -> Option<u32> {
+        self.slots.iter().find(|(id, _)| *id == broker).map(|(_, slot)| *slot)
+    }
+
+    /// Returns the shard to which requests for the partition go on `broker`, which has `shards` shards. Without a slot
+    /// that is shard 0, which rejects them like any shard without the partition.
+    #[inline]
+    pub fn shard_on(&self, broker: i32, shards: usize) -> usize {
+        self.slot(broker).and_then(|slot| slot.checked_rem(shards as u32)).unwrap_or(0) as usize
+    }
 
     /// Returns the replicas that can be elected without data loss: the ISR members, then the ELR members.
     #[inline]

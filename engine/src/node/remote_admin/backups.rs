@@ -24,7 +24,7 @@ use crate::remote::backup::{
 use crate::remote::client::MAX_PARSED_BYTES;
 use crate::remote::manifest::{Checksum, seal};
 use crate::remote::validation::{check_json_size, unwritable};
-use crate::shard::message::{Reply, Request, owner};
+use crate::shard::message::{Reply, Request};
 use crate::stats::RemoteTask;
 
 /// The longest wait after a failed backup.
@@ -269,7 +269,7 @@ impl Backups {
         let core = &self.admin.core;
         let send = async |request| {
             let request = Request::Coordinate(id, coordinator::Request::Group(request));
-            match core.request(owner(id, core.shards()), request).await.ok_or_else(stopping)? {
+            match core.request(core.shard_of(id), request).await.ok_or_else(stopping)? {
                 Reply::Coordinate(coordinator::Reply::Group(reply)) => Ok::<_, ApiError>(Some(reply)),
                 _ => Ok(None),
             }

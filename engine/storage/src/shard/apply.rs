@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::Shard;
-use super::message::{self, Reply};
+use super::message::Reply;
 use super::partition::Partition;
 use super::reply::ReplyTo;
 use super::storage::data_dirs::DirAssignment;
@@ -154,10 +154,10 @@ impl Shard {
         let yield_budget = YieldBudget::new(&self.context.io);
         for topic in topics {
             let config = configs.resolve(&topic.configs);
-            for partition in 0..topic.partitions.len() as i32 {
+            for (partition, state) in (0..).zip(&topic.partitions) {
                 yield_budget.spend(1).await;
                 let id = PartitionId { topic_id: topic.id, partition };
-                if message::owner(id, self.context.shards) == self.context.number {
+                if self.context.is_shard_of(state) {
                     self.apply_partition(topic, &config, id);
                     self.apply_pointer(image, id);
                     self.update_role(image, id);

@@ -19,6 +19,7 @@ use crate::log::PartitionId;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::SharedLog;
 use crate::memory::MemoryBudget;
+use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, Settings};
 
 /// How often a task that sleeps for a configured interval checks whether the config has changed.
@@ -56,6 +57,11 @@ impl ShardContext {
     /// Returns the latest metadata image that this shard has applied.
     pub(super) fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
+    }
+
+    /// Returns true if this broker's slot for a partition leads to this shard.
+    pub(super) fn is_shard_of(&self, state: &PartitionState) -> bool {
+        state.shard_on(self.settings.node_id, self.shards) == self.number
     }
 
     /// Returns `<topic>-<partition>` for a message. The topic id replaces the name if the topic has been deleted.

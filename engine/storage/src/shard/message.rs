@@ -24,14 +24,6 @@ pub use crate::record::control::EndTransactionMarker;
 use crate::record::validate::RecordError;
 pub use crate::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
 
-/// Returns the index of the shard that owns a partition, out of `shards`. A topic's partitions are assigned
-/// round-robin, starting at a shard derived from the topic id.
-#[inline]
-pub fn owner(id: PartitionId, shards: usize) -> usize {
-    let start = u64::from_be_bytes(id.topic_id.0[8..].try_into().expect("the second half of a UUID is 8 bytes long"));
-    (start.wrapping_add(id.partition as u64) % shards as u64) as usize
-}
-
 /// A list with an entry for each partition of a produce request. A single entry needs no allocation.
 pub type Parts<T> = SmallVec<[T; 1]>;
 
@@ -122,51 +114,6 @@ pub enum Request {
     /// Shuts the shard down: writes all records to their segments, so that the next startup need not replay the
     /// journal.
     Stop,
-}
-
-impl Request {
-    /// Returns true if `is_own` holds for every partition in the request.
-    pub(super) fn all_partitions(&self, is_own: impl Fn(PartitionId) -> bool) -> bool {
-        match self {
-            Request::Read(read) => read.parts.iter().all(|part| is_own(part.id)),
-            Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ListOffsets(parts) | Request::ListOffsetsWithin(parts, _) => {
-                parts.iter().all(|part| is_own(part.id))
-            }
-            Request::PrepareReads(ReadPositions::Offsets(parts), _) => parts.iter().all(|(id, _)| is_own(*id)),
-            Request::PrepareReads(ReadPositions::ShareGroup(_, ids), _) => ids.iter().all(|id| is_own(*id)),
-            Request::Lag(parts) => parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ReclaimSpace(parts) => parts.iter().all(|part| is_own(part.id)),
-            Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
-            Request::CopyRange(range) => is_own(range.id),
-            Request::LogState(request) => is_own(request.id),
-            Request::VerifyTransactions(parts) | Request::RecordRejections(parts) => {
-                parts.iter().all(|part| is_own(part.id))
-            }
-            Request::WriteMarkers(parts) => parts.iter().all(|part| is_own(part.id)),
-            Request::DescribeProducers(ids) => ids.iter().all(|id| is_own(*id)),
-            Request::Coordinate(id, _) | Request::CoordinateInTransaction(id, ..) => is_own(*id),
-            Request::DeleteRecords(request) => request.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::Truncate(parts) => parts.iter().all(|(id, _)| is_own(*id)),
-            Request::MoveLogs(request) => request.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareAcquire(request) => request.ids.iter().all(|id| is_own(*id)),
-            Request::ShareAwait(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareAcknowledge(acks) => acks.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareRelease(.., targets) | Request::ShareInvalidate(targets) => {
-                targets.ids.iter().all(|id| is_own(*id))
-            }
-            Request::AdoptionEffect(id, _) => is_own(*id),
-            Request::RemoteStatus
-            | Request::FetchSession(_)
-            | Request::AcquireFollowerRate(_)
-            | Request::AcquireMoveRate(_)
-            | Request::LogSizes
-            | Request::Disk(_)
-            | Request::Apply(..)
-            | Request::Publish(_)
-            | Request::Stop => true,
-        }
-    }
 }
 
 /// A shard's reply. Each variant corresponds to the `Request` variant of the same name.

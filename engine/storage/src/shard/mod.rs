@@ -68,7 +68,7 @@ use maintenance::log_dir_moves::Moves;
 use maintenance::retention::RetentionEnforcer;
 use maintenance::scrub::Scrubber;
 use maintenance::truncation::Truncator;
-use message::{Reply, Request, owner};
+use message::{Reply, Request};
 use node_events::{NodeEvents, NodeWarning};
 use produce::backpressure::Backpressure;
 use produce::queue::{ProduceQueue, SlowPath};
@@ -436,13 +436,9 @@ impl Shard {
 
     /// Dispatches a request. Requests may complete in any order.
     ///
-    /// # Panics
-    /// If the request names a partition of another shard. The caller must route requests to the owning shard.
+    /// A shard owns the partitions whose logs it has. The sender has routed the request by its own image, so it may
+    /// name other partitions. Those get NOT_LEADER_OR_FOLLOWER, or the equivalent error of the request.
     pub fn handle(self: &Rc<Shard>, request: Request, reply: ReplyTo) {
-        assert!(
-            request.all_partitions(|id| owner(id, self.context.shards) == self.context.number),
-            "a request must only name partitions that this shard owns"
-        );
         let io = &self.context.io;
         match request {
             Request::Read(read) => {

@@ -21,7 +21,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Shard;
-use super::message::owner;
 use super::partition::Partition;
 use super::storage::hung_disks::HungDisks;
 use crate::io::local::Notify;
@@ -90,7 +89,7 @@ pub(super) struct Replicated {
     ///
     /// False after the partition is reassigned to other brokers. This broker then keeps an empty log for it until the
     /// topic is deleted. If the log were removed and later recreated, crash recovery would replay old write-ahead log
-    /// entries into the new log.
+    /// entries into the new log. The broker keeps its slot too, so a returning replica finds this log.
     is_assigned: bool,
     /// True while a background task truncates or resets this follower's log, until that change is durable in a
     /// checkpoint. Meanwhile, the replica applies neither appends nor metadata updates.
@@ -206,11 +205,11 @@ impl Shard {
     }
 
     /// Returns true if this shard should store a log for the partition. That is the case if this broker is one of the
-    /// partition's replicas and, within the broker, the partition maps to this shard.
+    /// partition's replicas and its slot leads to this shard.
     pub(super) fn hosts(&self, topic: &Topic, id: PartitionId) -> bool {
-        let is_replica =
-            |cluster: &Cluster| topic.partitions[id.partition as usize].replicas.contains(&cluster.own.node_id);
-        owner(id, self.context.shards) == self.context.number && self.cluster.as_ref().is_none_or(is_replica)
+        let state = &topic.partitions[id.partition as usize];
+        let is_replica = |cluster: &Cluster| state.replicas.contains(&cluster.own.node_id);
+        self.context.is_shard_of(state) && self.cluster.as_ref().is_none_or(is_replica)
     }
 
     /// Assigns every partition its initial leader or follower role. Called once all recovered records are durable.
@@ -295,7 +294,7 @@ impl Shard {
         };
         let link = |broker: &i32| {
             let throttles = Throttles { is_move: is_moving(broker), ..throttles(*broker) };
-            Some(FollowerLink::new(self.link_for(image, *broker, id)?, throttles))
+            Some(FollowerLink::new(self.link_for(image, *broker, state)?, throttles))
         };
         replicated.followers = followers.filter_map(link).collect();
         // Keep the log if a leader of this epoch has already sent it records: a later image makes this broker a replica
@@ -391,7 +390,7 @@ impl Shard {
         {
             leader_link.response(id, response);
         }
-        replicated.replica.fences().for_each(|(former, response)| cluster.fence(former, id, response));
+        replicated.replica.fences().for_each(|(former, response)| cluster.fence(&self.context, former, id, response));
         if replicated.replica.needs_tick(view(&log)) {
             cluster.schedule_tick(id);
         }

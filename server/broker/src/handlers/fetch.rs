@@ -261,10 +261,11 @@ impl<'a> InFlightFetch<'a> {
         let yield_budget = YieldBudget::new(broker.io());
         for (key, wanted) in &fetch.requested {
             yield_budget.spend(1).await;
-            let id = find(broker, context, &image, key);
-            if let Ok(id) = id {
-                fan_out.add(id, parts.len(), read_from(id, wanted, context.version));
+            let found = find(broker, context, &image, key);
+            if let Ok((id, shard)) = found {
+                fan_out.add_to(shard, parts.len(), read_from(id, wanted, context.version));
             }
+            let id = found.map(|(id, _)| id);
             // A follower may have evicted the records that are in the remote tier, and only the leader reads that.
             let is_local = |id: &PartitionId| wanted.offset >= image.remote.pointer(id.topic_id, id.partition).end;
             let rack_follower = id
@@ -567,7 +568,7 @@ fn find(
     context: &RequestContext,
     image: &MetadataImage,
     key: &PartitionKey,
-) -> Result<PartitionId, ErrorCode> {
+) -> Result<(PartitionId, usize), ErrorCode> {
     let may_read = |name: &str| authorize(broker, context, Operation::Read, Resource::Topic(name));
     let topic = match &key.topic {
         TopicKey::Name(name) => may_read(name).and_then(|()| route::find_topic(image, name, Uuid::ZERO))?,
@@ -576,7 +577,7 @@ fn find(
             may_read(&topic.name).map(|()| topic)?
         }
     };
-    route::find_any_partition(topic, key.partition)
+    route::find_with_shard(broker, topic, key.partition)
 }
 
 /// Returns an in-sync follower in `rack` if this broker is the leader and is in a different rack (Kafka's

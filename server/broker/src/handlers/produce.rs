@@ -83,6 +83,8 @@ struct TopicParts {
 struct PartitionOutcome {
     partition: i32,
     id: Option<PartitionId>,
+    /// The shard to which the batch goes, if `id` is set.
+    shard: usize,
     produced: Produced,
 }
 
@@ -100,7 +102,7 @@ pub fn try_start(broker: &Broker, context: &RequestContext, completed: &Notify) 
         let (mut progress, mut parts) = Default::default();
         poll_now(resolve(broker, context, &request, &mut progress, &mut parts, &YieldBudget::default()))
             .expect("resolving partitions waits only to yield");
-        progress.pending = Some(send(broker, context, &request, parts, completed));
+        progress.pending = Some(send(broker, context, &request, parts, &progress, completed));
         Some(progress)
     })
 }
@@ -126,7 +128,7 @@ pub async fn start(
                 let errors = verify(broker, transactional_id, context.version, &mut parts).await?;
                 progress.accepted().zip(errors).for_each(|(produced, error)| produced.error = error);
             }
-            progress.pending = Some(send(broker, &context, &request, parts, completed));
+            progress.pending = Some(send(broker, &context, &request, parts, &progress, completed));
             Ok::<_, ConnectionError>(progress)
         });
         poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?
@@ -160,13 +162,15 @@ async fn resolve(
         for data in &topic.partition_data {
             yield_budget.spend(2).await;
             let found = *found.get_or_insert_with(|| checks.topic(topic));
-            let id = found.and_then(|found| checks.partition(topic, found, data.index));
+            let routed = found.and_then(|found| checks.partition(topic, found, data.index));
+            let id = routed.map(|(id, _)| id);
+            let shard = routed.map_or(0, |(_, shard)| shard);
             if let Ok(id) = id {
                 let records = context.share(data.records.as_ref().map_or(&[][..], bytes_of));
                 parts.push(ProducePart { id, records, guard: None });
             }
             let produced = Produced::rejected(id.err().unwrap_or(ErrorCode::None));
-            progress.outcomes.push(PartitionOutcome { partition: data.index, id: id.ok(), produced });
+            progress.outcomes.push(PartitionOutcome { partition: data.index, id: id.ok(), shard, produced });
         }
     }
 }
@@ -177,14 +181,15 @@ fn send(
     context: &RequestContext,
     request: &ProduceRequest<'_>,
     parts: Parts<ProducePart>,
+    progress: &ProduceProgress,
     completed: &Notify,
 ) -> PendingProduce {
     let sent_at = broker.io().coarse_now();
     let deadline = flush_deadline(sent_at, request.timeout_ms).min(sent_at + limits::MAX_FLUSH_WAIT);
     let origin = (broker.io().core(), context.client.connection_id);
-    broker
-        .core
-        .produce(Produce { acks: request.acks, version: context.version, origin, sent_at, deadline, parts }, completed)
+    let produce = Produce { acks: request.acks, version: context.version, origin, sent_at, deadline, parts };
+    let accepted = progress.outcomes.iter().filter(|outcome| outcome.produced.error == ErrorCode::None);
+    broker.core.produce(produce, accepted.map(|outcome| outcome.shard), completed)
 }
 
 impl ProduceProgress {
@@ -256,13 +261,18 @@ impl<'b> ProduceChecks<'b> {
         Ok(found)
     }
 
-    fn partition(&self, topic: &TopicProduceData<'_>, found: &Topic, partition: i32) -> Result<PartitionId, ErrorCode> {
+    fn partition(
+        &self,
+        topic: &TopicProduceData<'_>,
+        found: &Topic,
+        partition: i32,
+    ) -> Result<(PartitionId, usize), ErrorCode> {
         if self.duplicates.contains(&(topic.topic_id, &*topic.name, partition)) {
             return Err(ErrorCode::InvalidRequest);
         }
         // Leave the leadership check to the shard. A follower remembers that it rejected the batch, in case it is the
         // leader when the producer's next batch arrives.
-        route::find_any_partition(found, partition)
+        route::find_with_shard(self.broker, found, partition)
     }
 }
 

@@ -6,7 +6,7 @@ use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::partitions::PartitionState;
 use engine::protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 use engine::protocol::{ErrorCode, Str, Uuid};
-use engine::shard::message::{PartitionId, Reply, Request, owner};
+use engine::shard::message::{PartitionId, Reply, Request};
 
 use crate::broker::Broker;
 use crate::request::ConnectionError;
@@ -60,13 +60,13 @@ pub fn find(broker: &Broker, image: &MetadataImage, topic: &str, partition: i32)
     find_partition(broker, find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
-/// Resolves a partition of `topic` without checking leadership.
+/// Resolves a partition of `topic` without checking leadership. Also returns the shard to which its requests go.
 ///
 /// # Errors
 /// UNKNOWN_TOPIC_OR_PARTITION.
-pub fn find_any_partition(topic: &Topic, partition: i32) -> Result<PartitionId, ErrorCode> {
-    partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    Ok(PartitionId { topic_id: topic.id, partition })
+pub fn find_with_shard(broker: &Broker, topic: &Topic, partition: i32) -> Result<(PartitionId, usize), ErrorCode> {
+    let state = partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok((PartitionId { topic_id: topic.id, partition }, broker.core.shard_of_state(state)))
 }
 
 /// Resolves a topic name and index to a partition without checking leadership.
@@ -74,7 +74,9 @@ pub fn find_any_partition(topic: &Topic, partition: i32) -> Result<PartitionId, 
 /// # Errors
 /// UNKNOWN_TOPIC_OR_PARTITION.
 pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Result<PartitionId, ErrorCode> {
-    find_any_partition(find_topic(image, topic, Uuid::ZERO)?, partition)
+    let topic = find_topic(image, topic, Uuid::ZERO)?;
+    partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok(PartitionId { topic_id: topic.id, partition })
 }
 
 /// Groups the per-partition entries of a request by the shard (core) that owns the partition, so that each shard gets
@@ -115,7 +117,11 @@ impl<'b, T> FanOut<'b, T> {
     /// Adds `part`, the request's entry for partition `id`, to the message for the core that owns the partition.
     /// `position` is the entry's index in the request.
     pub fn add(&mut self, id: PartitionId, position: usize, part: T) {
-        let shard = owner(id, self.broker.core.shards());
+        self.add_to(self.broker.core.shard_of(id), position, part);
+    }
+
+    /// Like [`FanOut::add`], for a caller that knows the partition's shard.
+    pub fn add_to(&mut self, shard: usize, position: usize, part: T) {
         if let Some(group) = self.groups.iter_mut().find(|group| group.shard == shard) {
             group.positions.push(position);
             group.parts.push(part);

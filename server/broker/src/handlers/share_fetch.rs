@@ -32,7 +32,7 @@ use engine::protocol::messages::share_fetch::{
 use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
     Acknowledgement, AcquireMode, PartitionId, RENEW, ReadPositions, Reply, Request, ShareAcknowledge, ShareAcquire,
-    ShareAcquired, ShareAwait, SharePartitionIds, ShareRejection, Span, owner,
+    ShareAcquired, ShareAwait, SharePartitionIds, ShareRejection, Span,
 };
 use engine::sharing::session::{
     FINAL_EPOCH, Key, SessionKey, ShareFetchAction, ShareResultSummary, ShareSessionRequest,
@@ -734,11 +734,10 @@ pub fn disconnected(broker: &Broker, connection: u64) {
 /// Releases the records that a share group member has acquired in `partitions`, without waiting for the result. Other
 /// members can acquire them once the release is durable.
 fn release(broker: &Broker, session: &SessionKey, connection: Option<u64>, partitions: &[Key]) {
-    let shards = broker.core.shards();
     let mut by_shard: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();
     for (topic_id, partition) in partitions {
         let id = PartitionId { topic_id: *topic_id, partition: *partition };
-        by_shard.entry(owner(id, shards)).or_default().push(id);
+        by_shard.entry(broker.core.shard_of(id)).or_default().push(id);
     }
     for (shard, ids) in by_shard {
         let shares = SharePartitionIds { group: session.group.clone(), ids };

@@ -40,7 +40,7 @@ use engine::protocol::messages::write_txn_markers::{
     WriteTxnMarkersResponse,
 };
 use engine::protocol::{ErrorCode, IntoStatic, Shared, Str};
-use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request, owner};
+use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request};
 
 use super::route::{self, FanOut, results};
 use super::verification::{self, TransactionalAppend};
@@ -416,7 +416,7 @@ async fn commit_in_transaction(
     };
     let request = coordinator::Request::Group(GroupRequest::CommitInTransaction { request, version });
     let request = Request::CoordinateInTransaction(id, request, producer, guard);
-    let reply = broker.core.request(owner(id, broker.core.shards()), request).await;
+    let reply = broker.core.request(broker.core.shard_of(id), request).await;
     Ok(match reply {
         Some(Reply::Coordinate(coordinator::Reply::Group(GroupReply::CommitInTransaction(response)))) => Ok(response),
         Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),

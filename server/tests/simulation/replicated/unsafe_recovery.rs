@@ -13,7 +13,7 @@ use crate::cluster::{Broker, Cluster, DATA_DIR};
 use crate::seed::Outcome;
 
 /// Does what `corelog metadata force-standalone` does, on a stopped broker.
-fn force_standalone(broker: &Broker) {
+pub(super) fn force_standalone(broker: &Broker) {
     broker.world.start(broker.broker, 1, |_| std::future::pending::<()>());
     broker.world.block_on(broker.broker, |io| async move {
         let (_locks, directory) = claim_metadata(&io, &[DATA_DIR.into()]).await.expect("the broker is stopped");

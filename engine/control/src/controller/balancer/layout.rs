@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::shards::{Group, ShardLoads};
 use super::shares::{Band, Measure, SparseCounts, fractions};
 use super::{BrokerState, Cluster, Disk, Goal, Load, LoadChange, Move, Options, Plan, Reason, Work};
 
@@ -18,6 +19,9 @@ const MAX_PARTITION_BYTES: u64 = 1 << 44;
 pub(super) const RESERVE_PERCENT: u64 = 10;
 /// The part of a disk that the other goals leave free.
 pub(super) const MIN_RESERVE_PERCENT: u64 = 5;
+
+/// The steps of work for counting the replicas of one partition on their shards.
+const SHARD_COUNT_STEPS: usize = 16;
 
 pub(super) struct BrokerSlot {
     pub(super) id: i32,
@@ -63,6 +67,7 @@ pub(super) struct Layout<'a> {
     pub(super) replicas: Measure,
     /// The number of replicas that are not small.
     pub(super) large_replicas: Measure,
+    shards: ShardLoads,
     /// `Options::tolerance_percent` as a fraction.
     pub(super) tolerance: f64,
     /// The size of all partitions plus 1 GiB. A small cluster on a large, shared disk needs no greater reserve.
@@ -87,12 +92,17 @@ impl<'a> Layout<'a> {
             bytes: Measure::default(),
             replicas: Measure::default(),
             large_replicas: Measure::default(),
+            shards: ShardLoads::default(),
             tolerance: f64::from(options.tolerance_percent) / 100.0,
             max_reserve: 0,
             fractions: BTreeMap::new(),
         };
         layout.read_cluster(goal, work).await;
         layout.measure(options, work).await;
+        for partition in 0..layout.partitions.len() {
+            work.add(SHARD_COUNT_STEPS).await;
+            layout.count_on_shards(partition, 1);
+        }
         layout
     }
 
@@ -236,7 +246,7 @@ impl<'a> Layout<'a> {
     pub(super) fn add_replica(&mut self, partition: usize, position: usize, broker: usize, reason: Reason) {
         assert!(!self.partitions[partition].replicas.contains(&broker), "replicas are distinct");
         assert!(self.is_eligible(broker), "only eligible brokers gain replicas");
-        self.partitions[partition].replicas.insert(position, broker);
+        self.change_replicas(partition, |replicas| replicas.insert(position, broker));
         self.brokers[broker].incoming += self.bytes_to_copy(partition, broker);
         self.count(partition, broker, 1, reason);
     }
@@ -244,7 +254,7 @@ impl<'a> Layout<'a> {
     /// Returns the position that the replica had.
     pub(super) fn remove_replica(&mut self, partition: usize, broker: usize, reason: Reason) -> usize {
         let position = self.position(partition, broker);
-        self.partitions[partition].replicas.remove(position);
+        self.change_replicas(partition, |replicas| _ = replicas.remove(position));
         self.brokers[broker].incoming -= self.bytes_to_copy(partition, broker);
         self.count(partition, broker, -1, reason);
         position
@@ -253,7 +263,57 @@ impl<'a> Layout<'a> {
     /// Makes the replica on `broker` the preferred leader.
     pub(super) fn prefer(&mut self, partition: usize, broker: usize) {
         let position = self.position(partition, broker);
-        self.partitions[partition].replicas[..=position].rotate_right(1);
+        self.change_replicas(partition, |replicas| replicas[..=position].rotate_right(1));
+    }
+
+    /// Changes the replica list, which may also change the roles of the replicas that stay.
+    fn change_replicas(&mut self, partition: usize, change: impl FnOnce(&mut Vec<usize>)) {
+        self.count_on_shards(partition, -1);
+        change(&mut self.partitions[partition].replicas);
+        self.count_on_shards(partition, 1);
+    }
+
+    fn count_on_shards(&mut self, partition: usize, change: i32) {
+        for position in 0..self.partitions[partition].replicas.len() {
+            let broker = self.partitions[partition].replicas[position];
+            let Some(shard) = self.shard(partition, broker) else { continue };
+            for group in self.groups(partition, broker, position == 0).into_iter().flatten() {
+                self.shards.add(group, shard, self.cluster.brokers[broker].shards, change);
+            }
+        }
+    }
+
+    /// Returns the shard of the replica on `broker`, or `None` if the replica is new or the broker has only one shard.
+    fn shard(&self, partition: usize, broker: usize) -> Option<usize> {
+        let broker = self.cluster.brokers.get(broker).filter(|broker| broker.shards > 1)?;
+        let partition = &self.cluster.partitions[partition];
+        let (_, slot) = partition.replicas.iter().zip(&partition.slots).find(|(id, _)| **id == broker.id)?;
+        Some(*slot as usize % broker.shards)
+    }
+
+    /// Returns a replica's group within its topic, and among all topics. A topic with one partition needs no group.
+    fn groups(&self, partition: usize, broker: usize, is_leader: bool) -> [Option<Group>; 2] {
+        let topic = self.partitions[partition].topic;
+        let all = Group { topic: None, broker: broker as u32, is_leader };
+        [(self.topics[topic].partitions.len() > 1).then_some(Group { topic: Some(topic as u32), ..all }), Some(all)]
+    }
+
+    /// Returns how many replicas the shard of the replica on `broker` has fewer than the broker's fullest shard: those
+    /// of the same topic and role, and those of the same role. A replica with 0 is the best to take away.
+    pub(super) fn below_fullest_shard(&self, partition: usize, broker: usize) -> [i64; 2] {
+        let Some(shard) = self.shard(partition, broker) else { return [0; 2] };
+        let is_leader = self.partitions[partition].replicas[0] == broker;
+        self.groups(partition, broker, is_leader).map(|it| it.map_or(0, |it| self.shards.below_fullest(it, shard)))
+    }
+
+    /// Returns how uneven the shards of `broker` become if its replica of `partition` takes the other role: within the
+    /// topic, and among all topics. It is 0 if the shard is the fullest for the old role and the emptiest for the new.
+    pub(super) fn role_change_cost(&self, partition: usize, broker: usize) -> [i64; 2] {
+        let Some(shard) = self.shard(partition, broker) else { return [0; 2] };
+        let below = self.below_fullest_shard(partition, broker);
+        let groups = self.groups(partition, broker, self.partitions[partition].replicas[0] != broker);
+        let above = groups.map(|it| it.map_or(0, |it| self.shards.above_emptiest(it, shard)));
+        [0, 1].map(|scope| below[scope].pow(2) + above[scope].pow(2))
     }
 
     fn position(&self, partition: usize, broker: usize) -> usize {

@@ -4,14 +4,17 @@
 //! leadership along every edge of a path changes the counts only at its two ends. The counts are as even as the
 //! placement allows when no path leads from a broker to one with at least two leaders fewer.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Work;
 use super::layout::{Layout, scrambled};
+use super::shards::MAX_CANDIDATES;
 use super::shares::{Measure, SparseCounts};
 
 /// The leadership that passes along an edge is the best of this many.
 const CANDIDATES: usize = 32;
+/// The cost of a role change on a shard that is two replicas from the best one. The shards then differ by three.
+const UNEVEN_COST: i64 = 4;
 
 pub(super) struct Leaders<'a, 'c> {
     pub(super) layout: &'a mut Layout<'c>,
@@ -74,10 +77,10 @@ impl<'a, 'c> Leaders<'a, 'c> {
             return false;
         }
         if self.counts.surplus(broker) > 0.0 {
-            return self.find_path(broker, |_| true, work).await.is_some();
+            return self.find_path(broker, |_| true, &BTreeSet::new(), work).await.is_some();
         }
         for &from in self.layout.eligible.iter().filter(|it| self.counts.loads[**it] >= self.counts.loads[broker] + 2) {
-            if self.find_path(from, |to| to == broker, work).await.is_some() {
+            if self.find_path(from, |to| to == broker, &BTreeSet::new(), work).await.is_some() {
                 return true;
             }
         }
@@ -91,11 +94,11 @@ impl<'a, 'c> Leaders<'a, 'c> {
         for &broker in &senders {
             is_needed = is_needed || self.can_improve(broker, work).await;
         }
+        let mut uneven_edges = BTreeSet::new();
         // If the fullest sender has no path, no later path touches the brokers that it reaches, so it is finished.
         while is_needed && let Some(from) = senders.iter().copied().max_by_key(|broker| self.counts.loads[*broker]) {
-            match self.find_path(from, |_| true, work).await {
+            match self.find_even_path(from, &mut uneven_edges, work).await {
                 Some(path) => {
-                    work.add(path.len() * CANDIDATES).await;
                     // Starting at the end keeps a partition from being passed on twice.
                     path.windows(2).for_each(|pair| self.pass_on(pair[1], pair[0]));
                 }
@@ -104,12 +107,35 @@ impl<'a, 'c> Leaders<'a, 'c> {
         }
     }
 
+    /// Like [`Leaders::find_path`] to any broker. It avoids the edges whose best partition would make a topic uneven
+    /// over the shards, unless every path needs one. `uneven_edges` collects those that have been found.
+    async fn find_even_path(
+        &self,
+        from: usize,
+        uneven_edges: &mut BTreeSet<(usize, usize)>,
+        work: &mut Work<impl AsyncFnMut()>,
+    ) -> Option<Vec<usize>> {
+        while let Some(path) = self.find_path(from, |_| true, uneven_edges, work).await {
+            work.add(path.len() * MAX_CANDIDATES).await;
+            let is_uneven = |&(from, to): &(usize, usize)| {
+                self.shard_costs(self.best_partition(from, to), from, to)[0] >= UNEVEN_COST
+            };
+            match path.windows(2).map(|pair| (pair[1], pair[0])).find(is_uneven) {
+                Some(edge) => uneven_edges.insert(edge),
+                None => return Some(path),
+            };
+        }
+        work.add(MAX_CANDIDATES).await;
+        self.find_path(from, |_| true, &BTreeSet::new(), work).await
+    }
+
     /// Returns a path from `from` to a wanted broker with at least two leaders fewer, last broker first. Among the
     /// nearest such brokers it takes the one with the fewest leaders, and it prefers brokers below their share.
     async fn find_path(
         &self,
         from: usize,
         is_wanted: impl Fn(usize) -> bool,
+        avoided_edges: &BTreeSet<(usize, usize)>,
         work: &mut Work<impl AsyncFnMut()>,
     ) -> Option<Vec<usize>> {
         let loads = &self.counts.loads;
@@ -122,7 +148,7 @@ impl<'a, 'c> Leaders<'a, 'c> {
             for broker in std::mem::take(&mut level) {
                 work.add(1 + self.edges[broker].len()).await;
                 for &follower in self.edges[broker].keys() {
-                    if previous[follower].is_none() {
+                    if previous[follower].is_none() && !avoided_edges.contains(&(broker, follower)) {
                         previous[follower] = Some(broker);
                         level.push(follower);
                     }
@@ -133,16 +159,33 @@ impl<'a, 'c> Leaders<'a, 'c> {
         Some(std::iter::successors(Some(end?), |broker| previous[*broker].filter(|_| *broker != from)).collect())
     }
 
-    /// Passes one leadership along an edge. The choice spreads the topic's leaders first, and then the traffic.
-    fn pass_on(&mut self, from: usize, to: usize) {
+    /// Returns the sum of [`Layout::role_change_cost`] for the old and the new preferred leader.
+    fn shard_costs(&self, partition: usize, from: usize, to: usize) -> [i64; 2] {
+        let [sender, receiver] = [from, to].map(|broker| self.layout.role_change_cost(partition, broker));
+        [0, 1].map(|scope| sender[scope] + receiver[scope])
+    }
+
+    /// Returns the partition to pass along an edge. The choice spreads the topic's leaders over the brokers, then the
+    /// roles over the shards of both brokers, and then the traffic.
+    fn best_partition(&self, from: usize, to: usize) -> usize {
         let rank = |partition: &usize| {
             let topic = &self.topics[self.layout.partitions[*partition].topic];
             let traffic = i128::from(self.layout.cluster.partitions[*partition].traffic);
             let traffic_gap = (self.traffic[from] - self.traffic[to] - 2 * traffic).abs();
-            ((topic.get(to) - topic.get(from)).max(-2), traffic_gap)
+            let costs = self.shard_costs(*partition, from, to);
+            (costs[0] >= UNEVEN_COST, (topic.get(to) - topic.get(from)).max(-2), costs, traffic_gap)
         };
-        let candidates = self.edges[from][&to].iter().copied().take(CANDIDATES);
-        let partition = candidates.filter(|it| self.leader(*it) == from).min_by_key(rank).expect("the edge is current");
+        let best_of = |count| {
+            let candidates = self.edges[from][&to].iter().copied().take(count);
+            candidates.filter(|it| self.leader(*it) == from).min_by_key(rank).expect("the edge is current")
+        };
+        let best = best_of(CANDIDATES);
+        if self.shard_costs(best, from, to)[0] <= 1 { best } else { best_of(MAX_CANDIDATES) }
+    }
+
+    /// Passes one leadership along an edge.
+    fn pass_on(&mut self, from: usize, to: usize) {
+        let partition = self.best_partition(from, to);
         let edge = self.edges[from].get_mut(&to).expect("the edge exists");
         edge.rotate_left(CANDIDATES.min(edge.len()));
 

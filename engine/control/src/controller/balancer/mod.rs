@@ -19,6 +19,7 @@ mod layout;
 mod leaders;
 mod rebalance;
 mod required;
+mod shards;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,8 @@ pub struct Broker {
     pub rack: Option<String>,
     /// Decides whether the broker may gain replicas.
     pub state: BrokerState,
+    /// The number of its shards; 1 if it is unknown.
+    pub shards: usize,
     /// The space of all data directories together. `None` if it is unknown, in which case everything fits.
     pub disk: Option<Disk>,
 }
@@ -84,6 +87,8 @@ pub struct Partition {
     pub topic: u32,
     /// Distinct broker ids, preferred leader first; at least one. During a reassignment, the target replicas.
     pub replicas: Vec<i32>,
+    /// The slot of each of `replicas`, which is on the shard `slot % shards` of its broker. Empty if they are unknown.
+    pub slots: Vec<u32>,
     /// The current leader. `None` if the partition is offline, so that it cannot be copied.
     pub leader: Option<i32>,
     /// The size of one replica, in bytes.

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 
 use super::layout::{Layout, scrambled};
 use super::leaders::Leaders;
+use super::shards::MAX_CANDIDATES;
 use super::shares::{Band, Measure};
 use super::{Reason, Skew, SkewKind, Work};
 
@@ -167,7 +168,9 @@ impl<'a, 'c> Search<'a, 'c> {
         }
         let mut best = None;
         for examined in 0..self.candidates[from].partitions.len() {
-            if examined >= CANDIDATES && best.is_some() {
+            let is_final =
+                |(_, partition)| examined >= MAX_CANDIDATES || self.layout.below_fullest_shard(partition, from)[0] == 0;
+            if examined >= CANDIDATES && best.is_some_and(is_final) {
                 break;
             }
             work.add(1).await;
@@ -201,9 +204,10 @@ impl<'a, 'c> Search<'a, 'c> {
 
     /// Ranks a move that evens out bytes; higher is better. Returns `None` if the move is not allowed.
     ///
-    /// The best move takes neither broker past its band, and spreads the topic. It is large if the brokers differ more
-    /// in bytes than in replicas, and small otherwise, so that both differences vanish together.
-    fn rank_for_bytes(&self, partition: usize, from: usize, to: usize) -> Option<[i64; 5]> {
+    /// The best move takes neither broker past its band, spreads the topic, and takes from the fullest shard. It is
+    /// large if the brokers differ more in bytes than in replicas, and small otherwise, so that both differences vanish
+    /// together.
+    fn rank_for_bytes(&self, partition: usize, from: usize, to: usize) -> Option<[i64; 7]> {
         let Layout { bytes, large_replicas, partitions, .. } = &*self.layout;
         let weight = partitions[partition].weight;
         let gap = |measure: &Measure| measure.surplus(from) - measure.surplus(to);
@@ -221,22 +225,26 @@ impl<'a, 'c> Search<'a, 'c> {
         let is_urgent = prefers_large && weight as f64 >= bytes.shares[to] / 16.0;
         let spread = self.topic_spread(partition, from, to);
         let priority = if is_urgent { 2 } else { spread.signum() };
-        Some([-overshoot, priority, sign * i64::from(weight.ilog2()), spread, sign * weight])
+        let [in_topic, in_all] = self.layout.below_fullest_shard(partition, from);
+        Some([-overshoot, priority, -in_topic, sign * i64::from(weight.ilog2()), spread, -in_all, sign * weight])
     }
 
-    /// Ranks a move that evens out replicas. The best move copies the fewest bytes.
-    fn rank_for_replicas(&self, partition: usize, from: usize, to: usize) -> Option<[i64; 5]> {
+    /// Ranks a move that evens out replicas. The best move copies few bytes, and takes from the fullest shard.
+    fn rank_for_replicas(&self, partition: usize, from: usize, to: usize) -> Option<[i64; 7]> {
         let slot = &self.layout.partitions[partition];
         if self.layout.bytes.gain(from, to, slot.weight) < 0 || !self.is_possible(partition, from, to) {
             return None;
         }
         let spread = self.topic_gain(partition, from, to);
+        let [in_topic, in_all] = self.layout.below_fullest_shard(partition, from);
         (spread >= 0).then_some([
+            -slot.weight.checked_ilog2().map_or(0, i64::from),
+            -in_topic,
             -slot.weight,
             spread as i64,
             self.topic_spread(partition, from, to),
+            -in_all,
             -(slot.bytes as i64),
-            0,
         ])
     }
 
@@ -257,14 +265,27 @@ impl<'a, 'c> Search<'a, 'c> {
             return false;
         }
         let mut has_moved = false;
-        for partition in partitions.clone() {
+        // Other shards give up replicas only when the fullest have none that can move.
+        for max_below_fullest in [0, 1, i64::MAX] {
+            while self.spread_once(topic, max_below_fullest, work).await {
+                has_moved = true;
+            }
+        }
+        has_moved
+    }
+
+    /// Tries to move each small partition of `topic`, from a shard that is at most `max_below_fullest` replicas below
+    /// its broker's fullest. Returns true if one moved.
+    async fn spread_once(&mut self, topic: usize, max_below_fullest: i64, work: &mut Work<impl AsyncFnMut()>) -> bool {
+        let mut has_moved = false;
+        for partition in self.layout.topics[topic].partitions.clone() {
             work.add(1).await;
             let slot = &self.layout.partitions[partition];
             if slot.weight > 0 || !slot.is_movable {
                 continue;
             }
             work.add(self.layout.eligible.len()).await;
-            if let Some((from, to)) = self.best_spreading_move(partition) {
+            if let Some((from, to)) = self.best_spreading_move(partition, max_below_fullest) {
                 self.apply(partition, from, to, Reason::TopicSpread);
                 has_moved = true;
             }
@@ -273,10 +294,11 @@ impl<'a, 'c> Search<'a, 'c> {
     }
 
     /// Returns the move of a replica of `partition` that lowers its topic's penalty most. Replica counts break ties.
-    fn best_spreading_move(&self, partition: usize) -> Option<(usize, usize)> {
+    fn best_spreading_move(&self, partition: usize, max_below_fullest: i64) -> Option<(usize, usize)> {
         let layout = &*self.layout;
         let slot = &layout.partitions[partition];
         let senders = slot.replicas.iter().filter(|broker| layout.is_eligible(**broker));
+        let senders = senders.filter(|broker| layout.below_fullest_shard(partition, **broker)[0] <= max_below_fullest);
         let senders: Vec<_> = senders.map(|from| (*from, layout.topic_gain(slot.topic, *from, -1))).collect();
         let mut best = None;
         for &to in &layout.eligible {

@@ -124,18 +124,21 @@ fn destination(layout: &Layout<'_>, partition: usize, needed: usize, max_in_rack
 }
 
 /// Chooses the replica to remove: one that is down or leaving, else one in the most crowded rack. Among equals, the
-/// leader stays, and the fullest broker loses its replica.
+/// leader stays, as does a replica on a shard that has too few. The fullest broker then loses its replica.
 fn least_useful_replica(layout: &Layout<'_>, partition: usize) -> usize {
     let slot = &layout.partitions[partition];
     let measure = if slot.weight > 0 { &layout.bytes } else { &layout.replicas };
     let rank = |broker: &usize| {
         let state = layout.brokers[*broker].state;
         let is_follower = layout.cluster.partitions[partition].leader != Some(layout.brokers[*broker].id);
+        let [below_fullest, _] = layout.below_fullest_shard(partition, *broker);
         (
             (state == BrokerState::Down, state == BrokerState::Leaving),
             layout.in_rack(partition, *broker),
             (is_follower, *broker != slot.replicas[0], state == BrokerState::Drained),
+            Reverse(below_fullest.max(1)),
             measure.surplus(*broker).round() as i64,
+            Reverse(below_fullest),
         )
     };
     slot.replicas.iter().copied().max_by_key(rank).expect("a partition has a replica")

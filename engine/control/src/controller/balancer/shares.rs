@@ -88,7 +88,7 @@ impl Measure {
     }
 }
 
-/// A count for each broker, which takes no memory for the brokers that never had one.
+/// A count for each broker or shard, which takes no memory for those that never had one.
 #[derive(Default)]
 pub(super) struct SparseCounts(Vec<(u32, i32)>);
 
@@ -102,6 +102,11 @@ impl SparseCounts {
             Ok(index) => self.0[index].1 += change,
             Err(index) => self.0.insert(index, (broker as u32, change)),
         }
+    }
+
+    /// Returns the counts of those that have had one.
+    pub(super) fn values(&self) -> impl ExactSizeIterator<Item = i32> {
+        self.0.iter().map(|(_, count)| *count)
     }
 
     fn find(&self, broker: usize) -> Result<usize, usize> {

@@ -42,13 +42,14 @@ impl Sizes {
 }
 
 fn broker(id: i32, rack: Option<i32>) -> Broker {
-    Broker { id, rack: rack.map(|rack| format!("rack-{rack}")), state: BrokerState::Eligible, disk: None }
+    Broker { id, rack: rack.map(|rack| format!("rack-{rack}")), state: BrokerState::Eligible, shards: 1, disk: None }
 }
 
 fn partition(topic: u32, replicas: &[i32], bytes: u64) -> Partition {
     Partition {
         topic,
         replicas: replicas.to_vec(),
+        slots: Vec::new(),
         leader: Some(replicas[0]),
         bytes,
         overhead: 0,

@@ -113,9 +113,11 @@ impl View<'_> {
                     *incoming.entry(*broker).or_default() += bytes.saturating_sub(loads.replica_bytes(*broker, id));
                 }
                 ids.push(id);
+                let replicas = target_of(state);
                 partitions.push(balancer::Partition {
                     topic: number,
-                    replicas: target_of(state),
+                    slots: replicas.iter().map_while(|broker| state.slot(*broker)).collect(),
+                    replicas,
                     leader: Some(state.leader).filter(|leader| *leader != NO_LEADER),
                     bytes,
                     overhead: config.as_ref().map_or(0, |config| {
@@ -144,7 +146,13 @@ impl View<'_> {
                 max_replica,
                 counts_overhead: loads.0.get(&broker.id).is_some_and(|report| report.counts_overhead),
             };
-            balancer::Broker { id: broker.id, rack: broker.rack.clone(), state, disk: loads.disk(broker.id).map(disk) }
+            balancer::Broker {
+                id: broker.id,
+                rack: broker.rack.clone(),
+                state,
+                shards: broker.counted_shards(),
+                disk: loads.disk(broker.id).map(disk),
+            }
         });
         let options = match is_automatic {
             true => Options { tolerance_bytes: AUTOMATIC_TOLERANCE_BYTES, ..Options::default() },

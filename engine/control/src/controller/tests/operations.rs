@@ -22,20 +22,20 @@ const GIB: u64 = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A controller with its runner, and brokers whose replicas catch up on demand.
-struct Fixture {
-    cluster: Cluster,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
     runner: Runner,
     balancer: AutomaticBalancer,
     now: Instant,
     /// The size of every partition.
-    partition_bytes: u64,
+    pub(super) partition_bytes: u64,
     /// The free space of every broker, of 1,000 GiB.
     free_bytes: u64,
 }
 
 impl Fixture {
     /// Brokers 1 to `brokers`, of which up to three are voters, and the topic `t`.
-    fn new(brokers: i32, partitions: i32, factor: i16) -> Fixture {
+    pub(super) fn new(brokers: i32, partitions: i32, factor: i16) -> Fixture {
         let mut cluster = Cluster::new(&[]);
         let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]), None);
         cluster.controller.apply(&bootstrap, 0).unwrap();
@@ -74,7 +74,7 @@ impl Fixture {
         self.cluster.controller.image().clone()
     }
 
-    fn states(&self) -> Vec<PartitionState> {
+    pub(super) fn states(&self) -> Vec<PartitionState> {
         self.cluster.topic("t").partitions.clone()
     }
 
@@ -82,7 +82,7 @@ impl Fixture {
         self.states().into_iter().map(|state| state.replicas).collect()
     }
 
-    fn replicas_on(&self, broker: i32) -> usize {
+    pub(super) fn replicas_on(&self, broker: i32) -> usize {
         self.assignment().iter().filter(|replicas| replicas.contains(&broker)).count()
     }
 
@@ -122,7 +122,7 @@ impl Fixture {
     }
 
     /// Returns the id of the new operation.
-    fn start(&mut self, goal: Goal) -> u64 {
+    pub(super) fn start(&mut self, goal: Goal) -> u64 {
         let queued = self.with_view(async |view, _, _| view.plan_new(&goal).await).map(|it| it.work()).unwrap();
         self.step(Step::Start { goal: goal.clone(), cause: None, throttle: 0, queued, now_ms: 0 }).unwrap();
         self.image().operations.running_with(&goal).unwrap().id
@@ -145,7 +145,7 @@ impl Fixture {
     }
 
     /// Adds the replicas on the unfenced brokers that pass `is_ready` to their ISRs.
-    fn catch_up(&mut self, is_ready: impl Fn(i32) -> bool) {
+    pub(super) fn catch_up(&mut self, is_ready: impl Fn(i32) -> bool) {
         let (image, mut changes) = (self.image(), Vec::new());
         for topic in image.topics.values() {
             for (partition, state) in (0..).zip(&topic.partitions) {
@@ -163,7 +163,7 @@ impl Fixture {
     }
 
     /// Runs until operation `id` has ended, and returns its status.
-    fn finish(&mut self, id: u64) -> OperationStatus {
+    pub(super) fn finish(&mut self, id: u64) -> OperationStatus {
         for _ in 0..200 {
             self.tick(SECOND);
             self.catch_up(|_| true);
@@ -182,7 +182,7 @@ impl Fixture {
         self.cluster.handle(ControllerRequest::FenceBrokers(fencing));
     }
 
-    fn reassign(&mut self, partition: i32, replicas: Option<Vec<i32>>) -> Result<(), ApiError> {
+    pub(super) fn reassign(&mut self, partition: i32, replicas: Option<Vec<i32>>) -> Result<(), ApiError> {
         let reassignments = vec![Reassignment { topic: "t".to_owned(), partition, replicas }];
         match self.cluster.handle(ControllerRequest::Reassign { reassignments, may_change_factor: true }) {
             ControllerReply::Partitions(mut results) => results.remove(0),

@@ -1,8 +1,8 @@
 //! Connections between this shard and the shards of other brokers.
 //!
 //! A shard opens a [`Link`] to each remote shard to which it sends appends (as a leader) or inter-broker requests. The
-//! accepting end is a [`LeaderLink`], which carries the responses back. If all brokers have the same core count, each
-//! shard has one link per broker. A slow core applies TCP backpressure to its own connections only.
+//! accepting end is a [`LeaderLink`], which carries the responses back. The remote shard follows from that broker's
+//! slot for the partition. A slow core applies TCP backpressure to its own connections only.
 //!
 //! Invariant: once a newer connection exists between two shards, nothing more is accepted from the older one.
 
@@ -29,14 +29,14 @@ use crate::link::reader::FrameReader;
 use crate::log::PartitionId;
 use crate::memory::{self, Permit, Reservation};
 use crate::metadata::brokers::Broker;
-use crate::metadata::partitions::NO_LEADER;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, features};
 use crate::protocol::Uuid;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{AppendResponse, Message};
 use crate::shard::Shard;
 use crate::shard::context::ShardContext;
-use crate::shard::message::{Reply, Request, owner};
+use crate::shard::message::{Reply, Request};
 use crate::shard::node_events::NodeWarning;
 use crate::stats::PeerStats;
 use crate::version::VersionOffer;
@@ -190,15 +190,15 @@ impl Cluster {
         Greeting { sender: self.own, offer }
     }
 
-    /// Notifies the `former` leader of a partition that a newer leader epoch exists.
-    pub(super) fn fence(&self, former: i32, id: PartitionId, response: AppendResponse) {
-        let leader_links = self.leader_links.borrow();
-        let mut former_links =
-            leader_links.range((former, 0)..=(former, usize::MAX)).map(|(_, leader_link)| leader_link);
-        if let Some(leader_link) =
-            former_links.find(|it| owner(id, it.route.from_shards as usize) == it.route.from as usize)
-        {
-            leader_link.response(id, response);
+    /// Notifies the `former` leader of a partition that a newer leader epoch exists. If this shard's image does not
+    /// have that broker's slot yet, all its connected shards are told. Those without the partition ignore the response.
+    pub(super) fn fence(&self, context: &ShardContext, former: i32, id: PartitionId, response: AppendResponse) {
+        let slot = context.image().partition(id.topic_id, id.partition).and_then(|state| state.slot(former));
+        for (_, leader_link) in self.leader_links.borrow().range((former, 0)..=(former, usize::MAX)) {
+            let route = &leader_link.route;
+            if slot.is_none_or(|slot| slot.checked_rem(route.from_shards) == Some(route.from)) {
+                leader_link.response(id, response.clone());
+            }
         }
     }
 }
@@ -207,9 +207,15 @@ impl Cluster {
 impl Shard {
     /// Returns the link to the shard of `broker` that owns the partition, creating it if needed. Returns `None` if the
     /// broker is not registered.
-    pub(super) fn link_for(self: &Rc<Shard>, image: &MetadataImage, broker: i32, id: PartitionId) -> Option<Rc<Link>> {
+    pub(super) fn link_for(
+        self: &Rc<Shard>,
+        image: &MetadataImage,
+        broker: i32,
+        state: &PartitionState,
+    ) -> Option<Rc<Link>> {
         let known = image.brokers.get(&broker)?;
-        let (shard, mut links) = (owner(id, known.shards as usize), self.cluster().links.borrow_mut());
+        let shard = state.shard_on(broker, known.shards as usize);
+        let mut links = self.cluster().links.borrow_mut();
         if let Some(link) = links.get(&(broker, shard)) {
             return Some(link.clone());
         }
@@ -289,17 +295,18 @@ impl Shard {
     /// Returns the broker id and shard index of a partition's leader. Partitions with the same result can share one
     /// request.
     pub(in crate::shard) fn leader_shard(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
-        let leader = image.partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
-        let other = image.brokers.get(&leader).filter(|broker| broker.id != self.context.settings.node_id);
-        (leader, owner(id, other.map_or(self.context.shards, |broker| broker.shards as usize)))
+        let Some(state) = image.partition(id.topic_id, id.partition) else { return (NO_LEADER, 0) };
+        let other = image.brokers.get(&state.leader).filter(|broker| broker.id != self.context.settings.node_id);
+        let shards = other.map_or(self.context.shards, |broker| broker.shards as usize);
+        (state.leader, state.shard_on(state.leader, shards))
     }
 
     /// Sends a request to the shard that leads a partition, on this or another broker. The receiver yields no reply if
     /// there is no leader or the connection is lost; the request may still have been executed.
     pub fn send_to_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        let leader = self.context.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
+        let (leader, shard) = self.leader_shard(&self.context.image(), id);
         match self.cluster.is_none() || leader == self.context.settings.node_id {
-            true => self.send_request(owner(id, self.context.shards), request),
+            true => self.send_request(shard, request),
             false => self.send_to_broker(leader, id, request),
         }
     }
@@ -312,10 +319,12 @@ impl Shard {
         request: Request,
     ) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
-        if let Some(link) = self.link_for(&self.context.image(), broker, id) {
+        let image = self.context.image();
+        let state = image.partition(id.topic_id, id.partition);
+        if let Some(link) = state.and_then(|state| self.link_for(&image, broker, state)) {
             if !link.is_up.get() {
                 // Any version that the handshake can select is at least the finalized one.
-                link.outbox.set_version(features::version(&self.context.image()));
+                link.outbox.set_version(features::version(&image));
             }
             link.last_correlation_id.update(|number| number + 1);
             link.in_flight.borrow_mut().insert(link.last_correlation_id.get(), sender);
@@ -541,8 +550,7 @@ impl Shard {
     }
 
     async fn read_leader_link(self: &Rc<Shard>, leader_link: &Rc<LeaderLink>, stream: &Stream) -> io::Result<()> {
-        let (yield_budget, is_own) =
-            (YieldBudget::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
+        let yield_budget = YieldBudget::new(&self.context.io);
         let max_bytes = |from: Sender| (from == leader_link.from).then_some(MAX_FRAME_BYTES);
         let mut reader = FrameReader::new(&self.context.io, stream);
         loop {
@@ -559,8 +567,7 @@ impl Shard {
                     }
                 }
                 Frame::Request(number, rpc) => {
-                    let request =
-                        rpc.into_request(&self.context.image()).filter(|request| request.all_partitions(is_own));
+                    let request = rpc.into_request(&self.context.image());
                     let (reply, own, leader_link) = (
                         request.map(|it| self.send_request(self.context.number, it)),
                         self.cluster().own,

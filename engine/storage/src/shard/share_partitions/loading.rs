@@ -75,10 +75,11 @@ impl Shares {
     }
 
     async fn read_share_state(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {
-        let leader_epoch = {
-            let partitions = self.context.partitions.borrow();
-            partitions.get(&id).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader_epoch()
+        let missing = || match self.context.image().has_partition(id.topic_id, id.partition) {
+            true => ErrorCode::NotLeaderOrFollower,
+            false => ErrorCode::UnknownTopicOrPartition,
         };
+        let leader_epoch = self.context.partitions.borrow().get(&id).ok_or_else(missing)?.leader_epoch();
         let read = match self.call_share_coordinator(id, group, || ShareAction::Read { leader_epoch }).await? {
             ShareReply::Read(result) => result.map_err(|rejection| rejection.0)?,
             other => unreachable!("unexpected share coordinator reply to a read: {other:?}"),

@@ -25,6 +25,19 @@ fn cluster_with(shards: &[u32]) -> Cluster {
     cluster
 }
 
+/// Like [`cluster_with`], for tests that move replicas.
+fn fixture_with(shards: &[u32]) -> Fixture {
+    let mut it = Fixture::new(shards.len() as i32, 1, 1);
+    delete(&mut it.cluster, "t");
+    (1..).zip(shards).for_each(|(id, shards)| register(&mut it.cluster, id, *shards));
+    it
+}
+
+fn delete(cluster: &mut Cluster, name: &str) {
+    let topic = TopicName { name: Some(name.to_owned()), ..TopicName::default() };
+    cluster.handle(ControllerRequest::DeleteTopics(vec![topic]));
+}
+
 fn factor(shards: &[u32]) -> i16 {
     shards.len().min(3) as i16
 }
@@ -76,8 +89,7 @@ fn a_new_topic_is_even_for_every_number_of_shards() {
             for name in sizes.map(|partitions| format!("t{partitions}")).into_iter().chain(["new".to_owned()]) {
                 assert_even(&cluster, |it| it == name, 1);
             }
-            let new = TopicName { name: Some("new".to_owned()), ..TopicName::default() };
-            cluster.handle(ControllerRequest::DeleteTopics(vec![new]));
+            delete(&mut cluster, "new");
         }
     }
 }
@@ -92,7 +104,7 @@ fn a_thousand_topics_with_one_partition_are_even() {
         assert_eq!(cluster.controller.image().partition_count, 1_000);
         assert_even(&cluster, |_| true, 1);
         register(&mut cluster, 1, shards[0] * 2 + 1);
-        assert_even(&cluster, |_| true, 2);
+        assert_even(&cluster, |_| true, 1);
     }
 }
 
@@ -100,10 +112,9 @@ fn a_thousand_topics_with_one_partition_are_even() {
 fn added_partitions_and_a_rebalance_keep_a_topic_even() {
     for (number, shards) in clusters().into_iter().enumerate() {
         let partitions = shards.iter().sum::<u32>() as i32;
-        let mut it = Fixture::new(1, 1, 1);
+        let mut it = fixture_with(&shards);
         // The balancer moves empty partitions by other rules than large ones.
-        it.partition_bytes = if number % 2 == 0 { 0 } else { 1 << 26 };
-        it.cluster = cluster_with(&shards);
+        it.partition_bytes = if number % 2 == 0 { 0 } else { 1 << 20 };
         it.cluster.create_one(topic("t", partitions + 1, factor(&shards))).unwrap();
         it.cluster.create_one(topic("other", partitions / 3 + 2, factor(&shards))).unwrap();
         grow(&mut it.cluster, "t", 2 * partitions);
@@ -132,16 +143,15 @@ fn manual_assignments_are_even_too() {
 fn new_topics_fill_the_shards_that_a_deletion_has_emptied() {
     let mut cluster = cluster_with(&[4]);
     (0..8).for_each(|n| drop(cluster.create_one(topic(&format!("t{n}"), 1, 1)).unwrap()));
-    let named = |name: &str| TopicName { name: Some(name.to_owned()), ..TopicName::default() };
-    cluster.handle(ControllerRequest::DeleteTopics(vec![named("t2"), named("t6")]));
+    delete(&mut cluster, "t2");
+    delete(&mut cluster, "t6");
     cluster.create(vec![topic("a", 1, 1), topic("b", 1, 1)]);
     assert_even(&cluster, |_| true, 0);
 }
 
 #[test]
 fn a_returning_replica_gets_its_slot_again() {
-    let mut it = Fixture::new(1, 1, 1);
-    it.cluster = cluster_with(&[4, 4]);
+    let mut it = fixture_with(&[4, 4]);
     let assignments = (0..4).map(|partition| (partition, vec![1])).collect();
     it.cluster.create_one(NewTopic { assignments, ..topic("t", -1, -1) }).unwrap();
     let slots = |it: &Fixture, broker| Vec::from_iter(it.states().iter().map(|state| state.slot(broker)));

@@ -82,7 +82,7 @@ fn a_log_without_a_slot_becomes_a_replica_again() {
     nemesis.begin();
     cluster.world.run_for(ms(5_000));
     let client = ScenarioClient { cluster, clients, partition_id: (Topic::Kept, 0) };
-    client.produce(vec![(1, Some(1))]);
+    client.produce(vec![(0, Some(0))]);
     let brokers = cluster.brokers();
     let leader = state_on(&brokers[0]).leader;
     let others: Vec<&Broker> = brokers.iter().filter(|broker| broker.node_id != leader).collect();
@@ -90,7 +90,7 @@ fn a_log_without_a_slot_becomes_a_replica_again() {
 
     client.kill(survivor);
     client.move_to(vec![leader, added.node_id].leak(), 2);
-    client.produce(vec![(2, Some(2))]);
+    client.produce(vec![(1, Some(1))]);
     brokers.iter().filter(|broker| broker.is_running()).for_each(|broker| client.kill(broker));
     force_standalone(survivor);
     // The other brokers exit once, when they learn of the recovery.
@@ -105,7 +105,7 @@ fn a_log_without_a_slot_becomes_a_replica_again() {
     assert!(state.replicas == [leader] && state.slot(added.node_id).is_some(), "{state:?}");
 
     client.move_to(vec![added.node_id].leak(), 1);
-    client.produce(vec![(3, Some(3))]);
+    client.produce(vec![(2, Some(2))]);
     restart(added, 2);
     nemesis.quiesce();
     sweep(cluster, clients);

@@ -519,6 +519,8 @@ pub struct CoreStats {
     pub(crate) uses_epoll: Gauge,
     /// The share of the core's work that crosses to other cores.
     pub routing: RoutingStats,
+    /// Bytes that the core has decompressed to validate produced batches.
+    pub decompressed_bytes: Counter,
     /// The broker's directories.
     pub dirs: DirStats,
     /// 1 while the core is not ready to serve, otherwise 0. It is not ready in either of these cases:
@@ -573,6 +575,7 @@ impl Default for CoreStats {
             longest_run_ns: Gauge::default(),
             uses_epoll: Gauge::default(),
             routing: RoutingStats::default(),
+            decompressed_bytes: Counter::default(),
             dirs: DirStats::default(),
             is_unready: Gauge::default(),
             partitions: Gauge::default(),

@@ -42,7 +42,7 @@ use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
 use crate::metadata::partitions::PartitionState;
-use crate::protocol::ApiError;
+use crate::protocol::{ApiError, ErrorCode};
 use crate::quorum::member::{Lease, Member};
 
 /// Poll interval while waiting for a failover to complete.
@@ -411,22 +411,35 @@ impl Core {
 
     /// Sends each batch of `produce` to its entry in `shards`, without waiting. Batches enter a partition in the
     /// order of these calls. `completed` is notified when the last result has arrived.
-    pub fn produce(
+    pub fn produce(&self, produce: Produce, shards: impl Iterator<Item = usize>, completed: &Notify) -> PendingProduce {
+        self.produce_or_reject(produce, shards, &[], completed)
+    }
+
+    /// Like [`Core::produce`], but a batch fails if `errors` has an error at its index, which must be retriable. The
+    /// partition learns of the failure in the order of the batches, and lets no later batch overtake the retry.
+    pub fn produce_or_reject(
         &self,
         produce: Produce,
         mut shards: impl Iterator<Item = usize>,
+        errors: &[ErrorCode],
         completed: &Notify,
     ) -> PendingProduce {
         let Produce { acks, version, origin, sent_at, deadline, parts } = produce;
         let pending = self.0.exchange.begin(parts.len(), completed);
         for (index, part) in parts.into_iter().enumerate() {
             let shard = shards.next().expect("every batch has a shard");
-            let batch =
-                ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to: pending.address(index) };
+            let reply_to = pending.address(index);
+            let mut batch =
+                ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to, shard, prevalidation: None };
+            if let Some(error) = errors.get(index).filter(|error| **error != ErrorCode::None) {
+                batch.reject_retriable(*error);
+            }
             self.count_routed(shard);
             if let Some(own) = self.own_shard(shard) {
                 own.enqueue(batch);
-            } else if self.0.exchange.send_batch(shard, batch) {
+            } else if let Some(own) = self.0.shard.borrow().as_ref().filter(|own| own.prevalidator.wants(&batch)) {
+                own.prevalidator.enqueue(batch);
+            } else if self.0.exchange.send_batch(batch) {
                 self.0.flush_outbox(shard);
             }
         }

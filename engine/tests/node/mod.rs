@@ -22,6 +22,7 @@ mod lifecycle;
 mod log_lines;
 mod maintenance;
 mod oversized;
+mod prevalidation;
 mod rate_limits;
 mod reads;
 mod segments;

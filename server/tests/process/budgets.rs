@@ -88,10 +88,13 @@ fn small_requests_stay_within_their_budgets() {
 fn large_batches_are_checksummed_once() {
     let folder = Folder::new("budgets-large");
     let broker = start(&folder);
-    let mut client = Client::connect(broker.address).expect("the broker is listening");
-    assert_eq!(client.create_topic().expect("the broker responds"), 0);
-    let passes = large_batch_costs(&[broker.log()], &mut client)["ChecksummedBytes"];
-    assert!((1.0..1.1).contains(&passes), "{passes:.2} CRC passes per byte");
+    // One connection is on the core that owns the partition, and one on the other core.
+    let mut clients = [(); 2].map(|()| Client::connect(broker.address).expect("the broker is listening"));
+    assert_eq!(clients[0].create_topic().expect("the broker responds"), 0);
+    for client in &mut clients {
+        let passes = large_batch_costs(&[broker.log()], client)["ChecksummedBytes"];
+        assert!((1.0..1.1).contains(&passes), "{passes:.2} CRC passes per byte");
+    }
 }
 
 /// Produces batches of 64 kB, enough for most to reach a segment, and returns the costs per byte.

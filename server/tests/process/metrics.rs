@@ -141,6 +141,22 @@ fn limits_report_their_use_and_capacity() {
 }
 
 #[test]
+fn decompression_is_counted() {
+    let folder = Folder::new("metrics-decompression");
+    let (broker, address) = start_with_metrics(&folder, &[]);
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
+    let mut batch = engine::record::BatchBuilder::new().codec(engine::record::Codec::Lz4);
+    batch.append(-1, None, Some(&[7; 10_000]), &[]);
+    assert_eq!(client.produce_batch(batch.finish()).expect("the broker responds").0, 0);
+    assert_eq!(client.produce(&[7; 10_000]).expect("the broker responds").0, 0);
+    let samples = scrape(address).samples.into_iter();
+    let of_cores = samples.filter(|(name, _)| name.starts_with("corelog_core_decompressed_bytes_total{"));
+    let bytes: f64 = of_cores.map(|(_, bytes)| bytes).sum();
+    assert!((10_000.0..10_100.0).contains(&bytes), "{bytes} bytes");
+}
+
+#[test]
 fn client_activity_is_counted() {
     let folder = Folder::new("metrics-counts");
     let (broker, address) = start_with_metrics(&folder, &[]);

@@ -99,6 +99,12 @@ impl FifoLock {
         }
         lock
     }
+
+    /// Acquires the lock if no task holds it or waits for it.
+    pub fn try_lock(&self) -> Option<Sender<()>> {
+        let is_free = self.0.borrow().as_ref().is_none_or(|last| last.0.borrow().sender_dropped);
+        is_free.then(|| poll_now(self.lock())).flatten()
+    }
 }
 
 #[derive(Default)]

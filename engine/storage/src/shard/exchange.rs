@@ -19,7 +19,9 @@ use slab::Slab;
 use super::message::{Origin, Parts, ProducePart, Produced};
 use crate::io::Instant;
 use crate::io::local::Notify;
+use crate::memory::Reservation;
 use crate::protocol::ErrorCode;
+use crate::record::{Checked, Rejected, TopicRules};
 
 /// A message is sent as soon as it has this many batches, so that its receiver can work while the sender continues.
 const MAX_BATCHES_PER_MESSAGE: usize = 64;
@@ -42,6 +44,25 @@ pub struct ProduceBatch {
     pub deadline: Instant,
     /// The slot that receives the batch's result.
     pub reply_to: ResultAddress,
+    /// The index of the shard that owns the partition.
+    pub shard: usize,
+    /// The receiving core's findings, if any. Boxed, because a small batch has none.
+    pub prevalidation: Option<Box<Prevalidation>>,
+}
+
+impl ProduceBatch {
+    /// Makes the owner answer the batch with the retriable `error`, after the earlier batches of its connection.
+    pub fn reject_retriable(&mut self, error: ErrorCode) {
+        self.prevalidation = Some(Box::new(Prevalidation::Retriable(error)));
+    }
+}
+
+/// The findings about a batch on the core that has received it.
+pub enum Prevalidation {
+    /// The result of validation under these rules.
+    Verdict(TopicRules, Result<Checked, Rejected>),
+    /// The batch fails with this error, and the producer will send it again.
+    Retriable(ErrorCode),
 }
 
 /// The destination of one batch's result.
@@ -72,6 +93,8 @@ struct Slot {
     missing: usize,
     /// Notified by the last result. `None` once the `PendingProduce` has been dropped.
     completed: Option<Notify>,
+    /// Memory that the batches need besides their request. Released with the last result.
+    memory: Vec<Reservation>,
 }
 
 /// One core's requests in flight and its outboxes.
@@ -97,14 +120,20 @@ impl Exchange {
     #[inline]
     pub fn begin(self: &Rc<Self>, batches: usize, completed: &Notify) -> PendingProduce {
         let results = (0..batches).map(|_| Produced::rejected(ErrorCode::UnknownServerError)).collect();
-        let slot = Slot { results, missing: batches, completed: Some(completed.clone()) };
+        let slot = Slot { results, missing: batches, completed: Some(completed.clone()), memory: Vec::new() };
         PendingProduce { exchange: self.clone(), slot: self.slots.borrow_mut().insert(slot) }
     }
 
-    /// Adds a batch to the outbox for core `to`. Returns true if that outbox should be sent now.
+    /// Keeps `memory` reserved until the request that `address` belongs to is complete.
+    pub(crate) fn hold(&self, address: ResultAddress, memory: Reservation) {
+        assert_eq!(address.core, self.core, "only the core of a request may charge memory to it");
+        self.slots.borrow_mut()[address.slot as usize].memory.push(memory);
+    }
+
+    /// Adds a batch to the outbox for its shard. Returns true if that outbox should be sent now.
     #[inline]
-    pub fn send_batch(&self, to: usize, batch: ProduceBatch) -> bool {
-        self.with_outbox(to, |outbox| {
+    pub fn send_batch(&self, batch: ProduceBatch) -> bool {
+        self.with_outbox(batch.shard, |outbox| {
             push(&mut outbox.batches, batch);
             outbox.batches.len() >= MAX_BATCHES_PER_MESSAGE
         })
@@ -120,6 +149,7 @@ impl Exchange {
         slot.results[to.index as usize] = result;
         slot.missing = slot.missing.checked_sub(1).expect("each produced batch must get exactly one result");
         if slot.missing == 0 {
+            slot.memory.clear();
             match &slot.completed {
                 Some(completed) => completed.notify(),
                 None => release(&mut slots, to.slot as usize),

@@ -57,9 +57,6 @@ pub enum Request {
     AcquireMoveRate(u64),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
-    /// Reports batches whose verification has failed with a retriable error, so that the partitions let no later batch
-    /// of the producer overtake the retry.
-    RecordRejections(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
     WriteMarkers(Vec<MarkerPart>),
     /// Lists the active producers of each partition.
@@ -140,8 +137,6 @@ pub enum Reply {
     AcquireFollowerRate,
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
-    /// One entry per partition.
-    RecordRejections(Vec<()>),
     /// One error code per marker, in request order; `NONE` on success.
     WriteMarkers(Vec<ErrorCode>),
     /// One result per partition, in request order.

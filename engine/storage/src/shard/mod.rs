@@ -71,8 +71,11 @@ use maintenance::truncation::Truncator;
 use message::{Reply, Request};
 use node_events::{NodeEvents, NodeWarning};
 use produce::backpressure::Backpressure;
-use produce::queue::{ProduceQueue, SlowPath};
+pub use produce::prevalidation::Prevalidator;
+use produce::queue::ProduceQueue;
+use produce::slow_path::SlowPath;
 use produce::timeouts::CommitTimeouts;
+use produce::validator::Validator;
 use purgatory::{PendingAwait, Purgatory};
 use rate_limits::NodeRateLimiters;
 use reclaim::SpaceReclaimer;
@@ -156,6 +159,9 @@ pub struct Shard {
     stats: ProduceStats,
     /// Reports changed partitions to the metrics.
     pub sampler: Rc<PartitionSampler>,
+    validator: Rc<Validator>,
+    /// Validates the batches that this core's connections produce to other shards.
+    pub prevalidator: Rc<Prevalidator>,
 }
 
 /// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
@@ -307,6 +313,8 @@ impl Shard {
         let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
         let stats = ProduceStats::new(&context);
         let sampler = Rc::new(PartitionSampler::new(&context, &store));
+        let validator = Rc::new(Validator::new(&context));
+        let prevalidator = Rc::new(Prevalidator::new(&context, &validator, &start.exchange));
         context.io.stats().dirs.journal.get_or_init(|| store.journal_disk.dir.clone());
         let slots =
             context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
@@ -352,6 +360,8 @@ impl Shard {
             truncator,
             stats,
             sampler,
+            validator,
+            prevalidator,
         }
     }
 
@@ -361,6 +371,8 @@ impl Shard {
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.run_produce_queue().await });
         io.spawn(Class::Foreground, self.clone().run_slow_path());
+        io.spawn(Class::Foreground, self.prevalidator.clone().run());
+        io.spawn(Class::Foreground, self.prevalidator.clone().run_slow_path());
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.commit_timeouts.run().await });
         let shard = self.clone();
@@ -510,9 +522,6 @@ impl Shard {
             }
             Request::VerifyTransactions(parts) => {
                 self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
-            }
-            Request::RecordRejections(parts) => {
-                self.respond_per_part(parts, reply, Shard::record_unverified, Reply::RecordRejections)
             }
             Request::WriteMarkers(parts) => {
                 let shard = self.clone();

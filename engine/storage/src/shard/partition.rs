@@ -8,7 +8,9 @@
 //! - A `read_committed` consumer sees no record at or above the last stable offset.
 
 use std::cell::RefCell;
+use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::message::{
@@ -34,8 +36,8 @@ use crate::metadata::is_internal;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::end_transaction_marker;
-use crate::record::validate::{Append, Origin, Rejected};
-use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
+use crate::record::validate::{Append, Origin, Rejected, check};
+use crate::record::{Checked, Codec, Scratch, TimestampType, TopicRules, Validated};
 
 /// How long a leader's reply to `Request::ReclaimSpace` is relied on.
 const RECLAIM_REPLY_LIFETIME: Duration = Duration::from_secs(3);
@@ -71,8 +73,35 @@ const NO_OFFSETS_LEFT: &str = "The partition has reached the highest offset, 2^6
 pub(crate) struct BatchRules {
     /// The limits derived from the topic's configs.
     pub topic: TopicRules,
-    /// `<topic>-<partition>`, for error messages.
-    name: Rc<str>,
+    pub name: PartitionName,
+}
+
+/// Displays as `<topic>-<partition>`, for error messages.
+pub(crate) enum PartitionName {
+    Formatted(Rc<str>),
+    /// A topic and a partition index, on a core that does not own the partition.
+    InTopic(Arc<Topic>, i32),
+}
+
+impl fmt::Display for PartitionName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            PartitionName::Formatted(name) => out.write_str(name),
+            PartitionName::InTopic(topic, partition) => write!(out, "{}-{partition}", topic.name),
+        }
+    }
+}
+
+/// Returns the codec of a batch, or `None` if the batch is malformed or its codec is unknown.
+#[inline]
+fn codec_of(part: &ProducePart) -> Option<Codec> {
+    BatchView::parse(&part.records).ok().and_then(|batch| batch.attributes().codec())
+}
+
+/// Returns true if validating the batch involves decompressing it.
+#[inline]
+pub(super) fn is_compressed(part: &ProducePart) -> bool {
+    codec_of(part).is_some_and(|codec| codec != Codec::None)
 }
 
 impl BatchRules {
@@ -85,23 +114,26 @@ impl BatchRules {
     /// Returns true if validating the batch needs neither decompression nor compression, so its cost is proportional to
     /// its wire size.
     pub(crate) fn is_cheap_to_validate(&self, part: &ProducePart) -> bool {
-        let codec = BatchView::parse(&part.records).ok().and_then(|batch| batch.attributes().codec());
-        let compresses = self.topic.compression.is_some_and(|(target, _)| Some(target) != codec);
-        !compresses && matches!(codec, None | Some(Codec::None))
+        !self.recompresses(part) && !is_compressed(part)
     }
 
-    /// Validates a batch without yielding.
+    /// Returns true if the topic stores its batches with another codec than that of this batch.
+    pub(crate) fn recompresses(&self, part: &ProducePart) -> bool {
+        self.topic.compression.is_some_and(|(target, _)| Some(target) != codec_of(part))
+    }
+
+    /// Checks a batch without yielding.
     ///
     /// # Errors
     /// The reason why the batch is invalid.
-    pub(crate) fn validate<'a>(
+    pub(crate) fn check(
         &self,
-        part: &'a ProducePart,
+        part: &ProducePart,
         version: i16,
         now_ms: i64,
         scratch: &mut Scratch,
-    ) -> Result<Validated<'a>, Rejected> {
-        validate(&part.records, &self.topic, &self.append(version, now_ms), scratch)
+    ) -> Result<Checked, Rejected> {
+        check(&part.records, &self.topic, &self.append(version, now_ms), scratch)
     }
 }
 
@@ -131,7 +163,7 @@ pub(crate) enum AppendOutcome {
 }
 
 /// Derives the batch validation rules from a topic's configs.
-fn topic_rules(config: &TopicConfig) -> TopicRules {
+pub(super) fn topic_rules(config: &TopicConfig) -> TopicRules {
     let level = |codec| match codec {
         Codec::Gzip => config.compression_gzip_level,
         Codec::Lz4 => config.compression_lz4_level,
@@ -407,7 +439,7 @@ impl Partition {
         if self.log.borrow().activities.is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
+        Ok(BatchRules { topic: self.rules.clone(), name: PartitionName::Formatted(self.name.clone()) })
     }
 
     /// Remembers that a producer's batch was rejected with a retriable error. This lets the partition keep the
@@ -416,11 +448,6 @@ impl Partition {
         if let Ok(batch) = BatchView::parse(&part.records) {
             self.role.rejections.record(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
         }
-    }
-
-    /// Like [`Partition::record_rejection`], for a batch whose transaction could not be verified.
-    pub(super) fn record_unverified(&mut self, request: &VerifyTransaction) {
-        self.role.rejections.record(request.producer_id, request.epoch, request.first_sequence);
     }
 
     /// Converts a validation failure into a produce result.

@@ -1,13 +1,17 @@
 //! The write path of a partition leader.
 //!
-//! A produced batch is validated in [`queue`], waits for capacity in [`backpressure`], and enters the log in
-//! [`appends`]. Transaction markers enter the log through [`transactions`].
+//! A produced batch is validated in [`prevalidation`] on the core that has received it, or else in the owner's [`queue`].
+//! It waits for capacity in [`backpressure`], and enters the log in [`appends`]. Transaction markers enter the log through
+//! [`transactions`].
 
 mod appends;
 pub(super) mod backpressure;
 mod oversized;
+pub(super) mod prevalidation;
 pub(super) mod queue;
 pub(super) mod rejected_batches;
+pub(super) mod slow_path;
 pub(super) mod timeouts;
 mod transactions;
+pub(super) mod validator;
 pub(super) mod verification;

@@ -9,6 +9,9 @@
 //! [`decompression_bytes`] predicts the last two, so that the caller can reserve them first. Each step of a
 //! decompressor consumes a limited amount of input, so even data that produces no output lets the caller yield.
 //!
+//! The record parser reads the buffer into which the decompressor writes. Only zstd data of more than one block is
+//! copied there, from zstd's own window.
+//!
 //! The formats match the Java client: gzip members; one or more Snappy streams in snappy-java ("xerial") framing, or a
 //! single raw block; one LZ4 frame of independent blocks; and zstd frames. Trailing garbage after a gzip member is
 //! rejected: Java's reader ignores it, but other clients do not, and no client sends it.
@@ -94,7 +97,7 @@ pub enum CompressionError {
     TooLarge(usize),
 }
 
-/// The most bytes that one step of a decompressor produces.
+/// The most bytes that one step of a decompressor makes available.
 const WINDOW: usize = 32 * 1024;
 /// The most decompressed bytes that [`Stream::fill_to`] can make available at once.
 pub(super) const MAX_LOOKAHEAD: usize = 65 * 1024;
@@ -143,9 +146,10 @@ const XERIAL_BLOCK: usize = 32 * 1024;
 /// Buffers and decoder state that are reused to decompress one batch after another. Each core has its own instance.
 #[derive(Default)]
 pub struct Scratch {
-    window: Vec<u8>,
-    block: Vec<u8>,
+    /// Receives the decompressed data. It is never cleared, so that no batch pays for initializing it.
+    buffer: Vec<u8>,
     zstd: Option<DCtx<'static>>,
+    decompressed_bytes: u64,
     pub(super) limits: ValidationLimits,
 }
 
@@ -169,7 +173,7 @@ impl Default for ValidationLimits {
 pub fn decompression_bytes(codec: Codec, input: &[u8]) -> usize {
     match codec {
         Codec::None | Codec::Gzip | Codec::Lz4 => 0,
-        Codec::Snappy => SnappyReader::new(input, MAX_SNAPPY_BLOCK, &mut Vec::new()).largest_block(),
+        Codec::Snappy => SnappyReader::new(input, MAX_SNAPPY_BLOCK).largest_block(),
         Codec::Zstd => ZstdSizes::of(input).memory_bytes(),
     }
 }
@@ -185,19 +189,24 @@ impl Scratch {
         self.limits = limits;
     }
 
+    /// Returns the bytes that decompressors have produced since the last call.
+    pub fn take_decompressed_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.decompressed_bytes)
+    }
+
     /// Frees the buffers that are too large to keep for the next batch.
     pub fn trim(&mut self) {
-        if self.block.capacity() > MAX_RETAINED_BYTES {
-            self.block = Vec::new();
+        if self.buffer.capacity() > MAX_LOOKAHEAD + MAX_RETAINED_BYTES {
+            self.buffer = Vec::new();
         }
         // A frame with a large window leaves a large context.
         self.zstd.take_if(|context| context.sizeof() > MAX_RETAINED_CONTEXT_BYTES);
     }
 
-    /// Returns the total capacity in bytes of the decompression buffers that are kept for reuse.
+    /// Returns the capacity in bytes of the decompression buffer that is kept for reuse.
     #[cfg(test)]
     pub(super) fn retained(&self) -> usize {
-        self.window.capacity() + self.block.capacity()
+        self.buffer.capacity()
     }
 
     /// Returns a stream that decompresses `input` to at most `cap` bytes. If `copy` is given, the decompressed data is
@@ -210,23 +219,36 @@ impl Scratch {
         copy: Option<Encoder>,
     ) -> Result<Stream<'a>, CompressionError> {
         self.trim();
-        self.window.resize(MAX_LOOKAHEAD + WINDOW, 0);
+        grow_to(&mut self.buffer, MAX_LOOKAHEAD + WINDOW);
+        let mut decoded = 0;
         let decoder = match codec {
             Codec::None => Decoder::Plain(input),
             Codec::Gzip => Decoder::Gzip(MultiGzDecoder::new(SteppedInput::new(input))),
-            Codec::Snappy => Decoder::Snappy(SnappyReader::new(input, cap.min(MAX_SNAPPY_BLOCK), &mut self.block)),
-            Codec::Lz4 => {
-                let reader = Lz4Reader::new(input, &mut self.block);
-                Decoder::Lz4(reader.map_err(|_| CompressionError::Corrupt(Codec::Lz4))?)
+            Codec::Snappy => Decoder::Snappy(SnappyReader::new(input, cap.min(MAX_SNAPPY_BLOCK))),
+            Codec::Lz4 => Decoder::Lz4(Lz4Reader::new(input).map_err(|_| CompressionError::Corrupt(codec))?),
+            // zstd accepts empty input as zero frames, but the Java reader rejects it.
+            Codec::Zstd if input.is_empty() => return Err(CompressionError::Corrupt(codec)),
+            Codec::Zstd => {
+                let sizes = ZstdSizes::of(input);
+                let context = zstd_context(&mut self.zstd, sizes);
+                if let Some(size) = decode_single_zstd_block(context, input, sizes, &mut self.buffer) {
+                    decoded = size;
+                    self.decompressed_bytes += size as u64;
+                    Decoder::Plain(&[])
+                } else {
+                    // The decoder first resets the session, which an earlier batch may have left unfinished.
+                    Decoder::Zstd(zstd::stream::read::Decoder::with_context(SteppedInput::new(input), context))
+                }
             }
-            Codec::Zstd => Decoder::Zstd(zstd_reader(&mut self.zstd, input)?),
         };
         Ok(Stream {
             codec,
             decoder,
-            window: &mut self.window,
+            buffer: &mut self.buffer,
+            decompressed_bytes: &mut self.decompressed_bytes,
             at: 0,
             filled: 0,
+            decoded,
             produced: 0,
             input_credit: MAX_INPUT_LEAD,
             has_ended: false,
@@ -439,14 +461,19 @@ impl Write for LimitedBuffer {
     }
 }
 
-/// A streaming decompressor with an output buffer of fixed size. Only [`Stream::fill_to`] decompresses, and it can
-/// yield. The record parser reads what that method has buffered.
+/// A streaming decompressor, whose buffer holds one block and the unread bytes before it. Only [`Stream::fill_to`]
+/// advances the decompressor, and it can yield. The record parser reads what that method has made available.
 pub(super) struct Stream<'a> {
     codec: Codec,
     decoder: Decoder<'a>,
-    window: &'a mut [u8],
+    buffer: &'a mut Vec<u8>,
+    decompressed_bytes: &'a mut u64,
+    /// The read position in `buffer`.
     at: usize,
+    /// The end of the bytes in `buffer` that are available to the parser.
     filled: usize,
+    /// The end of the decompressed bytes in `buffer`. A large block becomes available in several steps.
+    decoded: usize,
     produced: usize,
     /// How many more bytes of input may be consumed without output before steps count as idle.
     input_credit: usize,
@@ -459,43 +486,65 @@ pub(super) struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Runs the decompressor once, and adds its output to the buffer. Returns the cost of the step in bytes, apart from
-    /// the cost of that output.
+    /// Runs the decompressor once, after moving the unread bytes to the start of the buffer. Returns the size of the
+    /// output, which is 0 at the end of the data. `WouldBlock` means that the consumed input has produced no output.
+    fn decode(&mut self) -> io::Result<usize> {
+        if self.at > 0 {
+            self.buffer.copy_within(self.at..self.filled, 0);
+            self.filled -= std::mem::take(&mut self.at);
+            self.decoded = self.filled;
+        }
+        let start = self.filled;
+        let of_block = |size: Option<usize>| match size {
+            Some(0) => Err(ErrorKind::WouldBlock.into()),
+            size => Ok(size.unwrap_or(0)),
+        };
+        let size = match &mut self.decoder {
+            Decoder::Plain(reader) => reader.read(&mut self.buffer[start..start + WINDOW]),
+            Decoder::Gzip(reader) => reader.read(&mut self.buffer[start..start + WINDOW]),
+            Decoder::Zstd(reader) => reader.read(&mut self.buffer[start..start + WINDOW]),
+            Decoder::Snappy(reader) => reader.next_block(self.buffer, start).and_then(of_block),
+            Decoder::Lz4(reader) => reader.next_block(self.buffer, start).and_then(of_block),
+        }?;
+        self.decoded += size;
+        if self.codec != Codec::None {
+            *self.decompressed_bytes += size as u64;
+        }
+        Ok(size)
+    }
+
+    /// Makes up to [`WINDOW`] more bytes available. Returns the cost of the step in bytes, apart from the cost of that
+    /// output.
     fn step(&mut self) -> Result<usize, CompressionError> {
-        let free = &mut self.window[self.filled..self.filled + WINDOW];
-        let read = match &mut self.decoder {
-            Decoder::Plain(reader) => reader.read(free),
-            Decoder::Gzip(reader) => reader.read(free),
-            Decoder::Snappy(reader) => reader.read(free),
-            Decoder::Lz4(reader) => reader.read(free),
-            Decoder::Zstd(reader) => reader.read(free),
-        };
-        let read = match read.map_err(|error| error.kind()) {
-            Ok(read) => read,
-            Err(ErrorKind::WouldBlock) => {
-                let is_idle = self.input_credit < INPUT_STEP;
-                self.input_credit = self.input_credit.saturating_sub(INPUT_STEP);
-                return Ok(if is_idle { IDLE_STEP_COST_BYTES } else { 0 });
+        if self.filled == self.decoded {
+            match self.decode().map_err(|error| error.kind()) {
+                Ok(size) => self.has_ended = size == 0,
+                Err(ErrorKind::WouldBlock) => {
+                    let is_idle = self.input_credit < INPUT_STEP;
+                    self.input_credit = self.input_credit.saturating_sub(INPUT_STEP);
+                    return Ok(if is_idle { IDLE_STEP_COST_BYTES } else { 0 });
+                }
+                Err(ErrorKind::FileTooLarge) => return Err(CompressionError::TooLarge(self.cap)),
+                Err(_) => return Err(CompressionError::Corrupt(self.codec)),
             }
-            Err(ErrorKind::FileTooLarge) => return Err(CompressionError::TooLarge(self.cap)),
-            Err(_) => return Err(CompressionError::Corrupt(self.codec)),
-        };
-        self.has_ended = read == 0;
-        self.input_credit = (self.input_credit + read).min(MAX_INPUT_LEAD);
-        self.filled += read;
-        self.produced += read;
+        }
+        let added = WINDOW.min(self.decoded - self.filled);
+        self.input_credit = (self.input_credit + added).min(MAX_INPUT_LEAD);
+        self.filled += added;
+        self.produced += added;
         if self.produced > self.cap {
             return Err(CompressionError::TooLarge(self.cap));
         }
         let Some(copy) = &mut self.copy else { return Ok(0) };
-        copy.write(&free[..read]);
-        Ok(read * COMPRESSION_COST_FACTOR)
+        copy.write(&self.buffer[self.filled - added..self.filled]);
+        Ok(added * COMPRESSION_COST_FACTOR)
     }
 
-    /// Runs the decompressor once, and moves its output to `out`. Returns the whole cost of the step in bytes.
+    /// Takes one step, and moves its output to `out`. Returns the whole cost of the step in bytes.
     fn step_into(&mut self, out: &mut Vec<u8>) -> Result<usize, CompressionError> {
-        let cost = self.step()? + self.filled;
-        out.extend_from_slice(&self.window[..std::mem::take(&mut self.filled)]);
+        let cost = self.step()? + self.filled - self.at;
+        out.extend_from_slice(&self.buffer[self.at..self.filled]);
+        self.at = self.filled;
         Ok(cost)
     }
 
@@ -512,11 +561,6 @@ impl Stream<'_> {
         bytes: usize,
         on_progress: &impl AsyncFn(usize),
     ) -> Result<(), CompressionError> {
-        if self.has_buffered(bytes) {
-            return Ok(());
-        }
-        self.window.copy_within(self.at..self.filled, 0);
-        self.filled -= std::mem::take(&mut self.at);
         while !self.has_buffered(bytes) {
             let cost = self.step()?;
             if cost > 0 {
@@ -564,12 +608,12 @@ impl Source for Stream<'_> {
     type Bytes = ();
     type Error = StreamError;
 
-    #[inline]
+    #[inline(always)]
     fn byte(&mut self) -> Result<u8, StreamError> {
         if self.at == self.filled {
             return Err(Malformed::Truncated.into());
         }
-        let byte = self.window[self.at];
+        let byte = self.buffer[self.at];
         self.at += 1;
         Ok(byte)
     }
@@ -631,22 +675,35 @@ impl Read for SteppedInput<'_> {
     }
 }
 
-fn zstd_reader<'a>(
-    context: &'a mut Option<DCtx<'static>>,
-    input: &'a [u8],
-) -> Result<zstd::stream::read::Decoder<'a, SteppedInput<'a>>, CompressionError> {
-    // zstd accepts empty input as zero frames, but the Java reader rejects it.
-    if input.is_empty() {
-        return Err(CompressionError::Corrupt(Codec::Zstd));
-    }
+/// Returns the context for data with these `sizes`, which is the `retained` one if possible.
+fn zstd_context<'a>(retained: &'a mut Option<DCtx<'static>>, sizes: ZstdSizes) -> &'a mut DCtx<'static> {
     // zstd would fill all of an earlier batch's larger window, which `decompression_bytes` does not count.
-    context.take_if(|context| {
-        let sizes = ZstdSizes::of(input);
-        sizes.output.min(context.sizeof()) > sizes.window + ZSTD_OVERHEAD_BYTES
-    });
-    let context = context.get_or_insert_with(DCtx::create);
-    // The decoder first resets the session, which an earlier batch may have left unfinished.
-    Ok(zstd::stream::read::Decoder::with_context(SteppedInput::new(input), context))
+    retained.take_if(|context| sizes.output.min(context.sizeof()) > sizes.window + ZSTD_OVERHEAD_BYTES);
+    retained.get_or_insert_with(DCtx::create)
+}
+
+/// Decompresses zstd data that is no larger than one block straight into `out`, and returns its size. Returns `None` for
+/// all other data, including invalid data, which the streaming decoder must then judge.
+///
+/// Unlike the streaming decoder that consumers use, this call does not check each block and back-reference against the
+/// frame's window. Data that fits into one block before and after decompression cannot break those limits.
+fn decode_single_zstd_block(
+    context: &mut DCtx<'_>,
+    input: &[u8],
+    sizes: ZstdSizes,
+    out: &mut Vec<u8>,
+) -> Option<usize> {
+    let max_bytes = sizes.single_block_bytes().filter(|max_bytes| input.len() <= *max_bytes)?;
+    grow_to(out, max_bytes);
+    context.decompress(&mut out[..max_bytes], input).ok()
+}
+
+/// Gives `buffer` a length of at least `len`, without spare capacity.
+fn grow_to(buffer: &mut Vec<u8>, len: usize) {
+    if buffer.len() < len {
+        buffer.reserve_exact(len - buffer.len());
+        buffer.resize(len, 0);
+    }
 }
 
 pub(super) fn invalid() -> io::Error {
@@ -659,15 +716,12 @@ struct SnappyReader<'a> {
     input: &'a [u8],
     framed: bool,
     cap: usize,
-    block: &'a mut Vec<u8>,
-    at: usize,
 }
 
 impl<'a> SnappyReader<'a> {
-    fn new(input: &'a [u8], cap: usize, block: &'a mut Vec<u8>) -> Self {
-        block.clear();
+    fn new(input: &'a [u8], cap: usize) -> Self {
         let framed = input.len() >= XERIAL_HEADER && input.starts_with(&XERIAL_MAGIC);
-        Self { input: if framed { &input[XERIAL_HEADER..] } else { input }, framed, cap, block, at: 0 }
+        Self { input: if framed { &input[XERIAL_HEADER..] } else { input }, framed, cap }
     }
 
     /// Returns the decompressed size of the largest block before the first invalid one.
@@ -707,30 +761,14 @@ impl<'a> SnappyReader<'a> {
         Ok(Some((chunk, length)))
     }
 
-    fn next_block(&mut self) -> io::Result<()> {
-        let Some((chunk, length)) = self.next_compressed()? else { return Ok(()) };
-        self.at = 0;
-        self.block.resize(length, 0);
-        let decoded = snap::raw::Decoder::new().decompress(chunk, self.block);
-        decoded.map(drop).map_err(|_| invalid())
-    }
-}
-
-impl Read for SnappyReader<'_> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.block.len() {
-            if self.input.is_empty() {
-                return Ok(0);
-            }
-            self.next_block()?;
-            // Let the caller yield after an empty block.
-            if self.at == self.block.len() {
-                return Err(ErrorKind::WouldBlock.into());
-            }
+    /// Decompresses the next block into `out` from position `start`, and returns its size. `out` grows if necessary.
+    /// Returns `None` at the end of the input.
+    fn next_block(&mut self, out: &mut Vec<u8>, start: usize) -> io::Result<Option<usize>> {
+        if self.input.is_empty() {
+            return Ok(None);
         }
-        let n = buf.len().min(self.block.len() - self.at);
-        buf[..n].copy_from_slice(&self.block[self.at..self.at + n]);
-        self.at += n;
-        Ok(n)
+        let Some((chunk, length)) = self.next_compressed()? else { return Ok(Some(0)) };
+        grow_to(out, start + length);
+        snap::raw::Decoder::new().decompress(chunk, &mut out[start..start + length]).map(Some).map_err(|_| invalid())
     }
 }

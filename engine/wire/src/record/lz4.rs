@@ -2,10 +2,11 @@
 //!
 //! Time and memory depend on the actual data, not on the frame's declared maximum block size, which some clients always
 //! set to 4 MiB. Blocks must also satisfy the rules of liblz4 (`LZ4_decompress_safe`), so that the broker never accepts
-//! data that other clients cannot read.
+//! data that other clients cannot read. The decoders of libraries need the output size in advance, and check other
+//! rules. This one checks the rules while it decodes, in one pass.
 
 use std::hash::Hasher as _;
-use std::io::{self, Read};
+use std::io;
 
 use twox_hash::XxHash32;
 
@@ -22,8 +23,6 @@ const CONTENT_CHECKSUM: u8 = 0b0000_0100;
 /// The bit in a block's size field that marks the block as uncompressed.
 const IS_PLAIN: u32 = 1 << 31;
 
-/// LZ4's maximum expansion ratio: one input byte can produce 255 bytes.
-const MAX_EXPANSION: usize = 255;
 /// The LZ4 format requires a block to end with at least this many literal (uncompressed) bytes.
 const LAST_LITERALS: usize = 5;
 /// The LZ4 format requires the last match (back-reference) of a full block to start at least this many bytes before the
@@ -36,6 +35,15 @@ const MATCH_LIMIT: usize = 12;
 /// sequence's back-reference, 1 for the next token, and the literals that must end every block.
 const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
+/// The value of a length in a token that means that more length bytes follow.
+const LONG: usize = 15;
+/// Short runs are copied as this many bytes, which takes no loop and no call. Later output overwrites the excess.
+const COPY_BYTES: usize = 16;
+/// The space that a sequence without further length bytes needs, in the input and in the output. It covers the excess
+/// of the copies, and the distances that the format requires from the end of a block.
+const SHORT_SEQUENCE_BYTES: usize = 3 * COPY_BYTES;
+/// How many bytes the output buffer grows beyond the need of the current sequence.
+const GROWTH_BYTES: usize = 16 * 1024;
 
 /// Decompresses an LZ4 frame one block at a time.
 pub(super) struct Lz4Reader<'a> {
@@ -46,21 +54,14 @@ pub(super) struct Lz4Reader<'a> {
     content_size: Option<u64>,
     produced: u64,
     content: XxHash32,
-    /// The decompressed contents of the current block, if it was compressed.
-    block: &'a mut Vec<u8>,
-    /// The contents of the current block, if it was stored uncompressed.
-    plain: &'a [u8],
-    /// The read position within the current block.
-    at: usize,
-    ended: bool,
 }
 
 impl<'a> Lz4Reader<'a> {
-    /// Parses the frame header. `block` is a reusable buffer.
+    /// Parses the frame header.
     ///
     /// # Errors
     /// Fails if Kafka would reject the header.
-    pub(super) fn new(input: &'a [u8], block: &'a mut Vec<u8>) -> io::Result<Lz4Reader<'a>> {
+    pub(super) fn new(input: &'a [u8]) -> io::Result<Lz4Reader<'a>> {
         let mut rest = input.strip_prefix(&MAGIC).ok_or_else(invalid)?;
         let described = rest;
         let [flags, descriptor] = take(&mut rest)?;
@@ -79,38 +80,21 @@ impl<'a> Lz4Reader<'a> {
             return Err(invalid());
         }
         let max_block_size = 1 << (8 + 2 * (descriptor >> 4));
-        block.clear();
         let content = XxHash32::with_seed(0);
-        Ok(Lz4Reader {
-            input: rest,
-            flags,
-            max_block_size,
-            content_size,
-            produced: 0,
-            content,
-            block,
-            plain: &[],
-            at: 0,
-            ended: false,
-        })
+        Ok(Lz4Reader { input: rest, flags, max_block_size, content_size, produced: 0, content })
     }
 
-    fn current(&self) -> &[u8] {
-        if self.plain.is_empty() { self.block } else { self.plain }
-    }
-
-    /// Decompresses the next block of the LZ4 frame. At the end of the frame, it instead verifies the total size and
-    /// checksum, and checks that no input remains.
-    fn next_block(&mut self) -> io::Result<()> {
-        (self.at, self.plain) = (0, &[]);
-        self.block.clear();
+    /// Decompresses the next block into `out` from position `start`, and returns its size. `out` grows if necessary.
+    ///
+    /// At the end of the frame, it verifies the total size and checksum, checks that no input remains, and returns
+    /// `None`.
+    pub(super) fn next_block(&mut self, out: &mut Vec<u8>, start: usize) -> io::Result<Option<usize>> {
         let size = u32::from_le_bytes(take(&mut self.input)?);
         if size == 0 {
             let checksum_ok = self.flags & CONTENT_CHECKSUM == 0
                 || u32::from_le_bytes(take(&mut self.input)?) == self.content.finish_32();
             let size_ok = self.content_size.is_none_or(|size| size == self.produced) && self.input.is_empty();
-            self.ended = true;
-            return if checksum_ok && size_ok { Ok(()) } else { Err(invalid()) };
+            return if checksum_ok && size_ok { Ok(None) } else { Err(invalid()) };
         }
         let len = (size & !IS_PLAIN) as usize;
         // Java treats an empty block as the end mark.
@@ -124,36 +108,18 @@ impl<'a> Lz4Reader<'a> {
         {
             return Err(invalid());
         }
-        if size & IS_PLAIN != 0 {
-            self.plain = bytes;
+        let mut output = Output { buffer: out, start, max_size: self.max_block_size };
+        let size = if size & IS_PLAIN != 0 {
+            output.with_space(len)[..len].copy_from_slice(bytes);
+            len
         } else {
-            let decompressed = decompressed_size(bytes, self.max_block_size).ok_or_else(invalid)?;
-            self.block.resize(decompressed, 0);
-            let written = lz4_flex::block::decompress_into(bytes, self.block).map_err(|_| invalid())?;
-            assert_eq!(written, decompressed, "an LZ4 block must decompress to its precomputed size");
-        }
-        self.produced += self.current().len() as u64;
+            decode_block(bytes, &mut output).ok_or_else(invalid)?
+        };
+        self.produced += size as u64;
         if self.flags & CONTENT_CHECKSUM != 0 {
-            let bytes = if self.plain.is_empty() { &self.block[..] } else { self.plain };
-            self.content.write(bytes);
+            self.content.write(&out[start..start + size]);
         }
-        Ok(())
-    }
-}
-
-impl Read for Lz4Reader<'_> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.current().len() && !self.ended {
-            self.next_block()?;
-            // Let the caller yield after an empty block.
-            if self.current().is_empty() && !self.ended {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
-        }
-        let n = buf.len().min(self.current().len() - self.at);
-        buf[..n].copy_from_slice(&self.current()[self.at..self.at + n]);
-        self.at += n;
-        Ok(n)
+        Ok(Some(size))
     }
 }
 
@@ -163,54 +129,124 @@ fn take<const N: usize>(input: &mut &[u8]) -> io::Result<[u8; N]> {
     Ok(*bytes)
 }
 
-/// Computes the decompressed size of an LZ4 block without decompressing it.
-///
-/// Returns `None` if the reference decoder, liblz4, would reject the block given an output buffer of `max_block_size`
-/// bytes. The offsets of back-references are not checked.
-fn decompressed_size(block: &[u8], max_block_size: usize) -> Option<usize> {
-    let (mut at, mut size) = (0, 0);
-    loop {
-        let token = *block.get(at)?;
-        at += 1;
-        let literals = length(block, &mut at, token >> 4)?;
-        (at, size) = (at + literals, size + literals);
-        if at == block.len() {
-            return (size <= max_block_size).then_some(size);
+/// The part of a buffer that receives one block. The buffer keeps its length between blocks, so that each of its bytes
+/// is initialized only once.
+struct Output<'a> {
+    buffer: &'a mut Vec<u8>,
+    start: usize,
+    /// Maximum decompressed size of the block, in bytes.
+    max_size: usize,
+}
+
+impl Output<'_> {
+    /// Returns the space for the block, which has at least `size` bytes and at most the maximum size.
+    #[inline]
+    fn with_space(&mut self, size: usize) -> &mut [u8] {
+        if self.buffer.len() < self.start + size {
+            self.grow(size);
         }
-        if at + MIN_SEQUENCE > block.len() || size + MATCH_LIMIT > max_block_size {
-            return None;
-        }
-        at += 2;
-        size += length(block, &mut at, token & 15)? + SHORTEST_MATCH;
-        if size + LAST_LITERALS > max_block_size {
-            return None;
-        }
+        let end = self.buffer.len().min(self.start + self.max_size);
+        &mut self.buffer[self.start..end]
+    }
+
+    #[cold]
+    fn grow(&mut self, size: usize) {
+        let max_len = self.start + self.max_size;
+        let len = (self.start + size + GROWTH_BYTES).min(max_len);
+        self.buffer.reserve_exact(len.next_power_of_two().min(max_len) - self.buffer.len());
+        self.buffer.resize(len, 0);
     }
 }
 
-/// Decodes the length of a run of literal bytes or of a back-reference in an LZ4 block. Returns `None` if the length is
-/// truncated or impossibly large.
+/// Decompresses one block, and returns its decompressed size.
 ///
-/// LZ4 stores a length as a 4-bit value, passed as `in_token`. The value 15 means that more length bytes follow, at
-/// position `at`.
-fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
-    let mut length = usize::from(in_token);
-    if in_token == 15 {
-        loop {
-            let more = *block.get(*at)?;
-            *at += 1;
-            length += usize::from(more);
-            if more < u8::MAX {
-                break;
-            }
+/// Returns `None` if the reference decoder, liblz4, would reject the block given an output buffer of the maximum size.
+fn decode_block(mut input: &[u8], output: &mut Output<'_>) -> Option<usize> {
+    let max_size = output.max_size;
+    let mut size = 0;
+    loop {
+        (input, size) = decode_short_sequences(input, output.with_space(size), size);
+        let token = usize::from(*input.split_off_first()?);
+        let literal_bytes = length(&mut input, token >> 4)?;
+        let literals = input.split_off(..literal_bytes)?;
+        let match_at = size + literal_bytes;
+        if input.is_empty() && match_at <= max_size {
+            output.with_space(match_at)[size..match_at].copy_from_slice(literals);
+            return Some(match_at);
         }
+        if input.len() < MIN_SEQUENCE || match_at + MATCH_LIMIT > max_size {
+            return None;
+        }
+        let offset = usize::from(u16::from_le_bytes(take(&mut input).ok()?));
+        let end = match_at + length(&mut input, token & LONG)? + SHORTEST_MATCH;
+        if offset == 0 || offset > match_at || end + LAST_LITERALS > max_size {
+            return None;
+        }
+        let out = output.with_space(end);
+        out[size..match_at].copy_from_slice(literals);
+        copy_match(out, match_at - offset, match_at, end);
+        size = end;
     }
-    // A block of this size cannot expand to more than this.
-    (length <= block.len() * MAX_EXPANSION).then_some(length)
+}
+
+/// Decodes the common kind of sequences, of which text mostly consists. `size` bytes of `out` are filled already.
+/// Returns the remaining input and the new size.
+///
+/// It stops before a sequence that has further length bytes, overlaps its own output, is invalid, or is near the end of
+/// the input or of `out`.
+#[inline]
+fn decode_short_sequences<'a>(mut input: &'a [u8], out: &mut [u8], mut size: usize) -> (&'a [u8], usize) {
+    const MAX_MATCH: usize = LONG - 1 + SHORTEST_MATCH;
+    let Some(max_start) = out.len().checked_sub(SHORT_SEQUENCE_BYTES) else { return (input, size) };
+    while size <= max_start
+        && let Some(sequence) = input.first_chunk::<SHORT_SEQUENCE_BYTES>()
+    {
+        let literal_bytes = usize::from(sequence[0] >> 4);
+        let match_bytes = usize::from(sequence[0] & 15) + SHORTEST_MATCH;
+        let offset = usize::from(u16::from_le_bytes([sequence[literal_bytes + 1], sequence[literal_bytes + 2]]));
+        let match_at = size + literal_bytes;
+        if literal_bytes == LONG || match_bytes > MAX_MATCH || offset < match_bytes || offset > match_at {
+            break;
+        }
+        out[size..size + COPY_BYTES].copy_from_slice(&sequence[1..=COPY_BYTES]);
+        let from = match_at - offset;
+        out.copy_within(from..from + MAX_MATCH, match_at);
+        size = match_at + match_bytes;
+        input = &input[literal_bytes + 3..];
+    }
+    (input, size)
+}
+
+/// Fills `out[at..end]` with the bytes from position `from` on. If the two ranges overlap, `out[from..at]` repeats.
+#[inline]
+fn copy_match(out: &mut [u8], from: usize, mut at: usize, end: usize) {
+    while at < end {
+        let bytes = (at - from).min(end - at);
+        out.copy_within(from..from + bytes, at);
+        at += bytes;
+    }
+}
+
+/// Decodes the length of a run of literal bytes or of a back-reference. Returns `None` if the length is truncated.
+///
+/// LZ4 stores a length as a 4-bit value, passed as `in_token`. After the value [`LONG`], `input` has more length bytes.
+#[inline]
+fn length(input: &mut &[u8], in_token: usize) -> Option<usize> {
+    let mut length = in_token;
+    let mut has_more = in_token == LONG;
+    while has_more {
+        let more = *input.split_off_first()?;
+        length += usize::from(more);
+        has_more = more == u8::MAX;
+    }
+    Some(length)
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     /// Builds a frame from `blocks`, with a content checksum if `content` is given.
@@ -229,13 +265,18 @@ mod tests {
     }
 
     fn read(frame: &[u8]) -> io::Result<Vec<u8>> {
-        let (mut block, mut out) = (Vec::new(), Vec::new());
-        Lz4Reader::new(frame, &mut block)?.read_to_end(&mut out)?;
+        let mut reader = Lz4Reader::new(frame)?;
+        let mut out = Vec::new();
+        let mut len = 0;
+        while let Some(size) = reader.next_block(&mut out, len)? {
+            len += size;
+        }
         assert!(
-            block.capacity() <= 2 * out.len().max(64),
+            out.capacity() <= 2 * (len + GROWTH_BYTES),
             "the buffer must be proportional to the output, but has {} bytes",
-            block.capacity()
+            out.capacity()
         );
+        out.truncate(len);
         Ok(out)
     }
 
@@ -295,7 +336,7 @@ mod tests {
             long(length - 4, &mut block);
             block.push((last << 4) as u8);
             block.extend(std::iter::repeat_n(7, last));
-            decompressed_size(&block, max_block_size)
+            decode_block(&block, &mut Output { buffer: &mut Vec::new(), start: 0, max_size: max_block_size })
         };
         assert_eq!(sized(100, max_block_size - 105, 5), Some(max_block_size));
         assert_eq!(sized(100, max_block_size - 104, 5), None, "a block above the maximum size must be rejected");
@@ -305,5 +346,54 @@ mod tests {
             None,
             "a match too close to the end of the block must be rejected"
         );
+    }
+
+    /// Decodes a block one byte at a time, with each rule of the format as one check.
+    fn decode_plainly(mut input: &[u8], max_size: usize) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        loop {
+            let token = usize::from(*input.split_off_first()?);
+            let literals = length(&mut input, token >> 4)?;
+            out.extend(input.split_off(..literals)?);
+            if input.is_empty() {
+                return (out.len() <= max_size).then_some(out);
+            }
+            (input.len() >= MIN_SEQUENCE && out.len() + MATCH_LIMIT <= max_size).then_some(())?;
+            let offset = usize::from(u16::from_le_bytes(take(&mut input).ok()?));
+            for _ in 0..length(&mut input, token & 15)? + SHORTEST_MATCH {
+                out.push(*out.get(out.len().checked_sub(offset)?)?);
+            }
+            (out.len() + LAST_LITERALS <= max_size).then_some(())?;
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        /// The buffer has earlier contents, which must stay before the block and must never appear in it.
+        #[test]
+        fn agrees_with_a_plain_decoder(
+            runs in vec((0u8..12, 1usize..24), 0..200),
+            edits in vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
+            spare_bytes in -3isize..80,
+            start in 0usize..100,
+            stale_bytes in 0usize..3000,
+        ) {
+            let word = |&(word, len): &(u8, usize)| (0..len as u8).map(move |at| word * 16 + at % (word + 1));
+            let data: Vec<u8> = runs.iter().flat_map(word).collect();
+            let mut block = lz4_flex::block::compress(&data);
+            let max_size = data.len().saturating_add_signed(spare_bytes);
+            if max_size >= data.len() {
+                prop_assert_eq!(decode_plainly(&block, max_size), Some(data));
+            }
+            for (at, byte) in edits {
+                let at = at.index(block.len());
+                block[at] = byte;
+            }
+            let mut buffer = vec![0xEE; start + stale_bytes];
+            let size = decode_block(&block, &mut Output { buffer: &mut buffer, start, max_size });
+            prop_assert_eq!(size.map(|size| buffer[start..start + size].to_vec()), decode_plainly(&block, max_size));
+            prop_assert!(buffer[..start].iter().all(|byte| *byte == 0xEE));
+        }
     }
 }

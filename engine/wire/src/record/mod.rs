@@ -22,7 +22,7 @@ pub use builder::BatchBuilder;
 pub use compression::{Codec, CompressionError, Scratch, ValidationLimits};
 pub use record::{Malformed, Record, Records};
 pub use retain::{BatchFilter, Retained, Unreadable};
-pub use validate::{DetachedValidated, RejectReason, Rejected, TopicRules, Validated, validate, validate_yielding};
+pub use validate::{Checked, RejectReason, Rejected, TopicRules, Validated, check_yielding, validate};
 
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,8 @@ pub(super) struct ZstdSizes {
     pub(super) window: usize,
     /// An upper limit on the output of one frame.
     pub(super) output: usize,
+    /// The number of frames, including skippable ones and one that is malformed.
+    frames: usize,
 }
 
 impl ZstdSizes {
@@ -33,8 +35,16 @@ impl ZstdSizes {
         self.window.min(self.output) + ZSTD_OVERHEAD_BYTES
     }
 
+    /// If the data is one frame with at most one compressed block, returns the most bytes that a block of this frame may
+    /// have, before or after decompression.
+    pub(super) fn single_block_bytes(self) -> Option<usize> {
+        let is_single = self.frames == 1 && self.output <= ZSTD_BLOCK_BYTES && self.window < ZSTD_MAX_WINDOW_BYTES;
+        is_single.then_some(self.window.min(ZSTD_BLOCK_BYTES))
+    }
+
     fn add_frame(&mut self, input: &mut &[u8]) -> Option<()> {
         let magic = little_endian(input, 4)? as u32;
+        self.frames += 1;
         if magic & !0xF == ZSTD_SKIPPABLE_MAGIC {
             let length = little_endian(input, 4)?;
             return input.split_off(..length).map(drop);

@@ -134,50 +134,28 @@ pub struct Validated<'a> {
     pub is_control: bool,
 }
 
-/// The result of validating a produced batch, in a form that does not borrow the batch's bytes.
+/// A batch that has passed every check, but whose header does not have its final timestamp yet. It does not borrow the
+/// batch's bytes, so one core can check a batch and another can append it.
 #[derive(Debug, Clone)]
-pub struct DetachedValidated {
-    validated: Validated<'static>,
-    /// Size of the validated batch in bytes.
-    size: usize,
+pub struct Checked {
+    /// The batch in the topic's codec, if the producer has used another.
+    recompressed: Option<Vec<u8>>,
+    newest: MaxTimestamp,
+    timestamp_type: TimestampType,
 }
 
-impl Validated<'_> {
-    /// Converts this validation result to a form that does not borrow the batch's bytes. To convert it back, call
-    /// `attach` with the same bytes.
-    pub fn detach(self) -> DetachedValidated {
-        let size = self.batch.len();
-        let validated = self.with_batch(|batch| match batch {
-            Cow::Borrowed(_) => Cow::Borrowed(&[][..]),
-            Cow::Owned(rewritten) => Cow::Owned(rewritten),
-        });
-        DetachedValidated { validated, size }
+impl Checked {
+    /// Returns the memory of the recompressed batch in bytes, or 0 if the batch keeps its codec.
+    pub fn recompressed_bytes(&self) -> usize {
+        self.recompressed.as_ref().map_or(0, Vec::capacity)
     }
 
-    fn with_batch<'b>(self, other: impl FnOnce(Cow<'_, [u8]>) -> Cow<'b, [u8]>) -> Validated<'b> {
-        Validated {
-            batch: other(self.batch),
-            record_count: self.record_count,
-            last_offset_delta: self.last_offset_delta,
-            max_timestamp: self.max_timestamp,
-            max_timestamp_delta: self.max_timestamp_delta,
-            pending_timestamp_type: self.pending_timestamp_type,
-            log_append_time_ms: self.log_append_time_ms,
-            producer: self.producer,
-            is_transactional: self.is_transactional,
-            is_control: self.is_control,
-        }
-    }
-}
-
-impl DetachedValidated {
-    /// Reverses `detach`: combines this validation result with the batch's bytes again. `records` must be the bytes
-    /// that were validated.
-    pub fn attach(self, records: &[u8]) -> Validated<'_> {
-        self.validated.with_batch(|batch| match batch {
-            Cow::Borrowed(_) => Cow::Borrowed(&records[..self.size]),
-            Cow::Owned(rewritten) => Cow::Owned(rewritten),
-        })
+    /// Completes the validation. If necessary, rewrites the batch header with the topic's timestamp type and the correct
+    /// maxTimestamp. `records` must be the bytes that were checked, and `now_ms` is the append time.
+    pub fn stamp(self, records: &[u8], now_ms: i64) -> Validated<'_> {
+        let source = BatchView::parse(records).expect("a checked batch must parse");
+        let bytes = self.recompressed.map_or(Cow::Borrowed(source.bytes()), Cow::Owned);
+        apply_timestamp(&source, bytes, self.timestamp_type, now_ms, self.newest)
     }
 }
 
@@ -323,8 +301,21 @@ pub fn validate<'a>(
     append: &Append<'_>,
     scratch: &mut Scratch,
 ) -> Result<Validated<'a>, Rejected> {
+    check(records, rules, append, scratch).map(|checked| checked.stamp(records, append.now_ms))
+}
+
+/// Runs the checks of [`validate`], and leaves the timestamp to [`Checked::stamp`].
+///
+/// # Errors
+/// Returns the first check that fails.
+pub fn check(
+    records: &[u8],
+    rules: &TopicRules,
+    append: &Append<'_>,
+    scratch: &mut Scratch,
+) -> Result<Checked, Rejected> {
     let never_yield = async |_: usize| {};
-    let future = pin!(validate_yielding(records, rules, append, scratch, &never_yield));
+    let future = pin!(check_yielding(records, rules, append, scratch, &never_yield));
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => {
@@ -333,17 +324,17 @@ pub fn validate<'a>(
     }
 }
 
-/// Like [`validate`], but calls `on_progress` with each increment of bytes processed, so that the caller can yield.
+/// Like [`check`], but calls `on_progress` with each increment of bytes processed, so that the caller can yield.
 ///
 /// # Errors
 /// Returns the first check that fails.
-pub async fn validate_yielding<'a>(
-    records: &'a [u8],
+pub async fn check_yielding(
+    records: &[u8],
     rules: &TopicRules,
     append: &Append<'_>,
     scratch: &mut Scratch,
     on_progress: &impl AsyncFn(usize),
-) -> Result<Validated<'a>, Rejected> {
+) -> Result<Checked, Rejected> {
     let batch = parse_single_batch(records, append.origin)?;
     check_envelope(&batch, rules, append.origin)?;
     if let Origin::Client { .. } = append.origin {
@@ -381,17 +372,16 @@ pub async fn validate_yielding<'a>(
         }
     };
     let newest = validator.finish()?;
-    let bytes = match bytes {
-        None => Cow::Borrowed(batch.bytes()),
+    let recompressed = match bytes {
+        None => None,
         Some(compressed) => {
             let (target, _) = rules.compression.expect("a batch is recompressed only if the topic has a codec");
             let overflow = || if max_bytes < rules.max_message_bytes { Rejected::for_memory() } else { too_large() };
-            Cow::Owned(finish_recompressed(&batch, target, compressed.ok_or_else(overflow)?))
+            Some(finish_recompressed(&batch, target, compressed.ok_or_else(overflow)?))
         }
     };
-    let validated = apply_timestamp(&batch, bytes, rules, append.now_ms, newest);
-    check_sizes(&validated.batch, rules)?;
-    Ok(validated)
+    check_sizes(recompressed.as_deref().unwrap_or(batch.bytes()), rules)?;
+    Ok(Checked { recompressed, newest, timestamp_type: rules.timestamp_type })
 }
 
 /// Updates the codec, length and CRC of a recompressed batch. The records are not re-encoded, because their format is
@@ -491,26 +481,24 @@ fn check_client_header(batch: &BatchView<'_>) -> Result<(), Rejected> {
     Ok(())
 }
 
-/// Completes the validation of a batch and returns the result. If necessary, it first rewrites the batch header with
-/// the topic's timestamp type and the correct maxTimestamp.
 fn apply_timestamp<'a>(
     source: &BatchView<'a>,
     mut bytes: Cow<'a, [u8]>,
-    rules: &TopicRules,
+    timestamp_type: TimestampType,
     now_ms: i64,
     newest: MaxTimestamp,
 ) -> Validated<'a> {
-    let log_append_time_ms = (rules.timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
+    let log_append_time_ms = (timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
     let newest = match log_append_time_ms {
         // All records share the append time, so the first record has the maximum.
         Some(timestamp) => MaxTimestamp { timestamp, offset_delta: 0 },
         None => newest,
     };
     let attributes = source.attributes();
-    let is_stale = attributes.timestamp_type() != rules.timestamp_type || source.max_timestamp() != newest.timestamp;
+    let is_stale = attributes.timestamp_type() != timestamp_type || source.max_timestamp() != newest.timestamp;
     let is_pending = is_stale && matches!(bytes, Cow::Borrowed(bytes) if bytes.len() > MAX_COPIED_BYTES);
     if is_stale && !is_pending {
-        batch::set_max_timestamp_and_type(bytes.to_mut(), rules.timestamp_type, newest.timestamp);
+        batch::set_max_timestamp_and_type(bytes.to_mut(), timestamp_type, newest.timestamp);
     }
     let producer = (source.producer_id() > NO_PRODUCER_ID).then(|| ProducerBatch {
         id: source.producer_id(),
@@ -524,7 +512,7 @@ fn apply_timestamp<'a>(
         last_offset_delta: source.last_offset_delta(),
         max_timestamp: newest.timestamp,
         max_timestamp_delta: newest.offset_delta,
-        pending_timestamp_type: is_pending.then_some(rules.timestamp_type),
+        pending_timestamp_type: is_pending.then_some(timestamp_type),
         log_append_time_ms,
         producer,
         is_transactional: attributes.is_transactional(),
@@ -547,7 +535,7 @@ fn too_large() -> Rejected {
 }
 
 /// The greatest timestamp of a batch, and the first record that has it.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct MaxTimestamp {
     timestamp: i64,
     offset_delta: i32,

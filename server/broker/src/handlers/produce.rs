@@ -5,8 +5,8 @@
 //! responses in one buffer. [`start`] and [`InFlightProduce::response`] run the same steps for any request, and can wait
 //! or yield between them.
 //!
-//! Either way a request has started only after every batch has been sent to its shard, so a connection's batches reach
-//! their partitions in request order. The shard validates the contents of a batch.
+//! Either way a request has started only after the engine has every batch, so a connection's batches reach
+//! their partitions in request order. The engine validates the contents of a batch.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -102,7 +102,7 @@ pub fn try_start(broker: &Broker, context: &RequestContext, completed: &Notify) 
         let (mut progress, mut parts) = Default::default();
         poll_now(resolve(broker, context, &request, &mut progress, &mut parts, &YieldBudget::default()))
             .expect("resolving partitions waits only to yield");
-        progress.pending = Some(send(broker, context, &request, parts, &progress, completed));
+        progress.pending = Some(send(broker, context, &request, parts, &progress, &[], completed));
         Some(progress)
     })
 }
@@ -124,11 +124,12 @@ pub async fn start(
             let request: ProduceRequest<'_> = context.decode()?;
             let (mut progress, mut parts) = Default::default();
             resolve(broker, &context, &request, &mut progress, &mut parts, &YieldBudget::new(broker.io())).await;
+            let mut errors = Vec::new();
             if let Some(transactional_id) = request.transactional_id.as_deref() {
-                let errors = verify(broker, transactional_id, context.version, &mut parts).await?;
-                progress.accepted().zip(errors).for_each(|(produced, error)| produced.error = error);
+                errors = verify(broker, transactional_id, context.version, &mut parts).await?;
+                progress.remove_failed(&mut parts, &mut errors);
             }
-            progress.pending = Some(send(broker, &context, &request, parts, &progress, completed));
+            progress.pending = Some(send(broker, &context, &request, parts, &progress, &errors, completed));
             Ok::<_, ConnectionError>(progress)
         });
         poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?
@@ -175,13 +176,15 @@ async fn resolve(
     }
 }
 
-/// Sends the batches of `request` to the cores that own their partitions.
+/// Sends the batches of `request` to the cores that own their partitions. `errors` is empty, or has an entry for each of
+/// `parts`: a retriable error that the batch must get, or `NONE`.
 fn send(
     broker: &Broker,
     context: &RequestContext,
     request: &ProduceRequest<'_>,
     parts: Parts<ProducePart>,
     progress: &ProduceProgress,
+    errors: &[ErrorCode],
     completed: &Notify,
 ) -> PendingProduce {
     let sent_at = broker.io().coarse_now();
@@ -189,7 +192,7 @@ fn send(
     let origin = (broker.io().core(), context.client.connection_id);
     let produce = Produce { acks: request.acks, version: context.version, origin, sent_at, deadline, parts };
     let accepted = progress.outcomes.iter().filter(|outcome| outcome.produced.error == ErrorCode::None);
-    broker.core.produce(produce, accepted.map(|outcome| outcome.shard), completed)
+    broker.core.produce_or_reject(produce, accepted.map(|outcome| outcome.shard), errors, completed)
 }
 
 impl ProduceProgress {
@@ -199,6 +202,19 @@ impl ProduceProgress {
             .iter_mut()
             .map(|outcome| &mut outcome.produced)
             .filter(|produced| produced.error == ErrorCode::None)
+    }
+
+    /// Records the permanent `errors` as results, and removes them and their `parts`. A batch with a retriable error
+    /// still goes to its partition. The batches in flight after it then get a retriable error too, and not
+    /// OUT_OF_ORDER_SEQUENCE_NUMBER.
+    fn remove_failed(&mut self, parts: &mut Parts<ProducePart>, errors: &mut Vec<ErrorCode>) {
+        let is_sent = |error: &ErrorCode| *error == ErrorCode::None || error.retriable();
+        for (produced, error) in self.accepted().zip(errors.iter()).filter(|(_, error)| !is_sent(error)) {
+            produced.error = *error;
+        }
+        let mut remaining = errors.iter();
+        parts.retain(|_| remaining.next().is_some_and(is_sent));
+        errors.retain(is_sent);
     }
 
     /// Takes over the results of the shards, unless an earlier call has done so.
@@ -276,13 +292,13 @@ impl<'b> ProduceChecks<'b> {
     }
 }
 
-/// Verifies that the transactional batches in `parts` belong to an ongoing transaction (KIP-890). Removes the rejected
-/// batches, and returns an error code for each of the original `parts`.
+/// Verifies that the transactional batches in `parts` belong to an ongoing transaction (KIP-890). Returns an error code
+/// for each of `parts`.
 async fn verify(
     broker: &Broker,
     transactional_id: &str,
     version: i16,
-    parts: &mut Parts<ProducePart>,
+    parts: &mut [ProducePart],
 ) -> Result<Vec<ErrorCode>, ConnectionError> {
     let operation = match version {
         IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
@@ -306,15 +322,12 @@ async fn verify(
         true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
         false => verification::verify(broker, transactional_id, operation, &wanted).await?,
     };
-    verification::record_rejections(broker, operation, &wanted, &verified).await?;
     for (position, verified) in positions.into_iter().zip(verified) {
         match verified {
             Ok(guard) => parts[position].guard = guard,
             Err(error) => errors[position] = error,
         }
     }
-    let mut remaining = errors.iter();
-    parts.retain(|_| remaining.next() == Some(&ErrorCode::None));
     Ok(errors)
 }
 

@@ -106,26 +106,6 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Reports to their partitions the batches in `wanted` that the producer will send again because of their result in
-/// `verified`. The batches in flight after them then get a retriable error, and not OUT_OF_ORDER_SEQUENCE_NUMBER.
-///
-/// # Errors
-/// If the node is shutting down.
-pub async fn record_rejections(
-    broker: &Broker,
-    operation: Operation,
-    wanted: &[TransactionalAppend],
-    verified: &[Verified],
-) -> Result<(), ConnectionError> {
-    let mut fan_out = FanOut::new(broker);
-    for (position, (wanted, result)) in wanted.iter().zip(verified).enumerate() {
-        if result.is_err_and(|error| error.retriable()) {
-            fan_out.add(wanted.id, position, wanted.to_request(operation));
-        }
-    }
-    fan_out.send(Request::RecordRejections, results!(RecordRejections)).await.map(drop)
-}
-
 /// Returns the value of `transaction.partition.verification.enable`. If true, the broker asks the coordinator whether a
 /// client has added a partition to its transaction before writing to it.
 ///

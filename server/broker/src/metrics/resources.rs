@@ -67,6 +67,11 @@ fn cores(text: &mut Renderer<'_>, node: &Node) {
         text.sample(name, &labelled(report, &[("target", "local")]), report.routed_locally);
         text.sample(name, &labelled(report, &[("target", "remote")]), report.routed_remotely);
     }
+    let name = "corelog_core_decompressed_bytes_total";
+    text.family(name, "counter", "Bytes that each core has decompressed to validate produced batches.");
+    for (report, stats) in reports.iter().zip(text.cores).filter(|(report, _)| report.is_shard) {
+        text.sample(name, &labelled(report, &[]), stats.decompressed_bytes.get());
+    }
 }
 
 fn dirs(text: &mut Renderer<'_>, node: &Node) {

@@ -105,11 +105,16 @@ impl Shard {
     /// Rejects a batch with a retriable error. The partition remembers the rejection, so that the producer's later
     /// batches cannot be appended before the retry.
     pub(super) fn reject_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
-        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&batch.part.id) {
-            partition.record_rejection(&batch.part);
-        }
         if self.cluster.is_some() && matches!(error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut) {
             self.report_disk_problem(batch.part.id);
+        }
+        self.send_retriable(batch, error);
+    }
+
+    /// Like [`Shard::reject_retriable`], for an error that says nothing about this shard's disk.
+    pub(super) fn send_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
+        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&batch.part.id) {
+            partition.record_rejection(&batch.part);
         }
         self.exchange.send_result(batch.reply_to, Produced::rejected(error));
     }

@@ -29,12 +29,6 @@ impl Shard {
         }
     }
 
-    pub(in crate::shard) fn record_unverified(&self, request: &VerifyTransaction) {
-        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&request.id) {
-            partition.record_unverified(request);
-        }
-    }
-
     pub(in crate::shard) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
         // Followers respond too: `kafka-transactions find-hanging` queries every replica on a broker.
         match self.context.partitions.borrow().get(id).filter(|partition| partition.is_assigned()) {

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::super::compression::{CompressionError, compress, decompress, decompression_bytes};
 use super::super::record::Records;
-use super::super::validate::{RejectReason, validate_yielding};
+use super::super::validate::{RejectReason, check_yielding};
 use super::*;
 
 const COMPRESSED: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
@@ -123,6 +123,25 @@ proptest! {
         prop_assert_eq!(again, Ok(()));
         prop_assert_eq!(out, data);
     }
+
+    /// Small zstd frames are decoded without zstd's streaming decoder, but consumers use that decoder.
+    #[test]
+    fn zstd_agrees_with_the_streaming_decoder(
+        data in vec(0u8..4, 0..3000),
+        window in prop_oneof![0u8..24, any::<u8>()],
+        edits in vec((any::<prop::sample::Index>(), any::<u8>()), 0..2),
+    ) {
+        let mut frame = zstd::stream::encode_all(&data[..], 3).expect("compression must succeed");
+        // The byte after the magic number and the flags declares the window.
+        frame[5] = window;
+        for (at, byte) in edits {
+            let at = at.index(frame.len());
+            frame[at] = byte;
+        }
+        let mut out = Vec::new();
+        let result = decompress(Codec::Zstd, &frame, usize::MAX, &mut Scratch::new(), &mut out);
+        prop_assert_eq!(result.ok().map(|()| out), zstd::stream::decode_all(&frame[..]).ok());
+    }
 }
 
 /// Encodes the start of a record whose value is `zeros` zero bytes. The value and the final zero header count are
@@ -181,8 +200,9 @@ fn decompression_bombs_are_validated_incrementally() {
             all.set(all.get() + bytes);
             max.set(max.get().max(bytes));
         };
-        let checked = block_on(validate_yielding(&bytes, &rules, &append, &mut scratch, &on_progress))
-            .expect("the batch must be valid");
+        let checked = block_on(check_yielding(&bytes, &rules, &append, &mut scratch, &on_progress))
+            .expect("the batch must be valid")
+            .stamp(&bytes, NOW);
         assert_eq!((&checked.batch[..], checked.record_count), (&bytes[..], 1), "{codec:?}");
         assert!(all.get() >= ZEROS as usize && max.get() <= 128 << 10, "{codec:?}: {all:?} {max:?}");
         assert!(scratch.retained() < 1 << 20, "{codec:?}");
@@ -234,8 +254,8 @@ fn padded_costs(codec: Codec, pad: impl Fn(&[u8]) -> Vec<u8>) -> usize {
     let append = Append { origin, now_ms: 1, partition: &"t-0" };
     let rules = TopicRules::default();
     let mut scratch = Scratch::new();
-    let validation = validate_yielding(&bytes, &rules, &append, &mut scratch, &on_progress);
-    assert_eq!(block_on(validation).map(|validated| validated.record_count), Ok(1), "{codec:?}");
+    let validation = check_yielding(&bytes, &rules, &append, &mut scratch, &on_progress);
+    assert_eq!(block_on(validation).map(|checked| checked.stamp(&bytes, 1).record_count), Ok(1), "{codec:?}");
     cost.get()
 }
 

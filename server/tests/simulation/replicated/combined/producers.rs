@@ -12,7 +12,7 @@ use engine::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
 use engine::protocol::{ErrorCode, Records};
-use engine::record::BatchBuilder;
+use engine::record::{BatchBuilder, Codec};
 use engine::shard::message::PartitionId;
 
 use super::history::{RecordId, SentRecord, TransactionId};
@@ -89,8 +89,14 @@ impl Producer {
         let mut history = self.workload.history.borrow_mut();
         let sent_ms = self.workload.now_ms();
         let sequence = self.sequences.entry(target.id).or_default();
-        let mut builder =
-            BatchBuilder::new().producer(self.id, self.epoch, *sequence).transactional(transaction.is_some());
+        // A small batch is validated on the core of its connection only if it is compressed. The size of a compacted or
+        // a bulk batch must stay predictable.
+        let may_compress = target.topic != TABLE && value_bytes < BULK_VALUE_BYTES;
+        let codec = if may_compress && *sequence % 2 == 1 { Codec::Lz4 } else { Codec::None };
+        let mut builder = BatchBuilder::new()
+            .codec(codec)
+            .producer(self.id, self.epoch, *sequence)
+            .transactional(transaction.is_some());
         *sequence += count as i32;
         let records = history.next_record_id()..history.next_record_id() + count;
         let value = vec![0; value_bytes];
@@ -106,7 +112,7 @@ impl Producer {
             sent.push(SentRecord { partition: target.id, key, is_tombstone, bytes, sent_ms, transaction });
         }
         let bytes = Bytes::from(builder.finish());
-        let overhead = (bytes.len() as u64 - sent.iter().map(|it| it.bytes).sum::<u64>()).div_ceil(count as u64);
+        let overhead = (bytes.len() as u64).saturating_sub(sent.iter().map(|it| it.bytes).sum()).div_ceil(count as u64);
         sent.into_iter().for_each(|record| history.send(SentRecord { bytes: record.bytes + overhead, ..record }));
         Batch { partition: target.id, records, bytes }
     }

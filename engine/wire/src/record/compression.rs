@@ -583,6 +583,12 @@ impl Stream<'_> {
         self.copy
     }
 
+    /// Returns the bytes that are available and unread.
+    #[inline]
+    pub(super) fn buffered(&self) -> &[u8] {
+        &self.buffer[self.at..self.filled]
+    }
+
     /// Skips the buffered bytes, but at most `n`. Returns how many of the `n` bytes are still to be skipped.
     pub(super) fn skip_buffered(&mut self, n: u64) -> u64 {
         let skipped = n.min((self.filled - self.at) as u64);
@@ -608,7 +614,7 @@ impl Source for Stream<'_> {
     type Bytes = ();
     type Error = StreamError;
 
-    #[inline(always)]
+    #[inline]
     fn byte(&mut self) -> Result<u8, StreamError> {
         if self.at == self.filled {
             return Err(Malformed::Truncated.into());
@@ -682,8 +688,8 @@ fn zstd_context<'a>(retained: &'a mut Option<DCtx<'static>>, sizes: ZstdSizes) -
     retained.get_or_insert_with(DCtx::create)
 }
 
-/// Decompresses zstd data that is no larger than one block straight into `out`, and returns its size. Returns `None` for
-/// all other data, including invalid data, which the streaming decoder must then judge.
+/// Decompresses zstd data that is no larger than one block straight into `out`, and returns its size. Returns `None`
+/// for all other data, including invalid data, which the streaming decoder must then judge.
 ///
 /// Unlike the streaming decoder that consumers use, this call does not check each block and back-reference against the
 /// frame's window. Data that fits into one block before and after decompression cannot break those limits.

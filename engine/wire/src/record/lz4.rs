@@ -37,11 +37,19 @@ const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 /// The value of a length in a token that means that more length bytes follow.
 const LONG: usize = 15;
-/// Short runs are copied as this many bytes, which takes no loop and no call. Later output overwrites the excess.
-const COPY_BYTES: usize = 16;
-/// The space that a sequence without further length bytes needs, in the input and in the output. It covers the excess
-/// of the copies, and the distances that the format requires from the end of a block.
-const SHORT_SEQUENCE_BYTES: usize = 3 * COPY_BYTES;
+/// The longest match without further length bytes.
+const MAX_SHORT_MATCH: usize = LONG - 1 + SHORTEST_MATCH;
+/// Literals without further length bytes are copied as this many bytes, which takes no loop and no call. Matches are
+/// copied in fixed sizes too. Later output overwrites the excess.
+const LITERAL_COPY_BYTES: usize = 16;
+/// A match with one further length byte is copied in pieces of this size.
+const MATCH_COPY_BYTES: usize = 32;
+/// The input and the output space that [`decode_common_sequences`] needs for a sequence. They cover the excess of the
+/// copies, and the distances that the format requires from the end of a block.
+const COMMON_INPUT_BYTES: usize = 32;
+const COMMON_OUTPUT_BYTES: usize = LITERAL_COPY_BYTES + MAX_SHORT_MATCH + u8::MAX as usize + MATCH_COPY_BYTES;
+/// Literals are rare if the output has this many bytes for each sequence with literals.
+const RARE_LITERALS_BYTES: usize = 64;
 /// How many bytes the output buffer grows beyond the need of the current sequence.
 const GROWTH_BYTES: usize = 16 * 1024;
 
@@ -164,8 +172,9 @@ impl Output<'_> {
 fn decode_block(mut input: &[u8], output: &mut Output<'_>) -> Option<usize> {
     let max_size = output.max_size;
     let mut size = 0;
+    let mut literal_runs = 0;
     loop {
-        (input, size) = decode_short_sequences(input, output.with_space(size), size);
+        (input, size) = decode_common_sequences(input, output.with_space(size), size, &mut literal_runs);
         let token = usize::from(*input.split_off_first()?);
         let literal_bytes = length(&mut input, token >> 4)?;
         let literals = input.split_off(..literal_bytes)?;
@@ -189,32 +198,71 @@ fn decode_block(mut input: &[u8], output: &mut Output<'_>) -> Option<usize> {
     }
 }
 
-/// Decodes the common kind of sequences, of which text mostly consists. `size` bytes of `out` are filled already.
-/// Returns the remaining input and the new size.
+/// Decodes the common kinds of sequences with copies of fixed sizes. `size` bytes of `out` are filled already. Returns
+/// the remaining input and the new size. `literal_runs` counts the sequences of the block that have literals.
 ///
-/// It stops before a sequence that has further length bytes, overlaps its own output, is invalid, or is near the end of
-/// the input or of `out`.
+/// It stops before a sequence that has long literals or a very long match, copies from too short a distance, is
+/// invalid, or is near the end of the input or of `out`.
 #[inline]
-fn decode_short_sequences<'a>(mut input: &'a [u8], out: &mut [u8], mut size: usize) -> (&'a [u8], usize) {
-    const MAX_MATCH: usize = LONG - 1 + SHORTEST_MATCH;
-    let Some(max_start) = out.len().checked_sub(SHORT_SEQUENCE_BYTES) else { return (input, size) };
+fn decode_common_sequences<'a>(
+    mut input: &'a [u8],
+    out: &mut [u8],
+    mut size: usize,
+    literal_runs: &mut usize,
+) -> (&'a [u8], usize) {
+    let Some(max_start) = out.len().checked_sub(COMMON_OUTPUT_BYTES) else { return (input, size) };
+    // A token below this limit takes a branch for sequences without literals. There the CPU finds the next sequence
+    // without waiting for this token, which doubles the speed. The limit is 0 while that branch is hard to predict.
+    let mut token_limit = 0;
     while size <= max_start
-        && let Some(sequence) = input.first_chunk::<SHORT_SEQUENCE_BYTES>()
+        && let Some(sequence) = input.first_chunk::<COMMON_INPUT_BYTES>()
     {
-        let literal_bytes = usize::from(sequence[0] >> 4);
-        let match_bytes = usize::from(sequence[0] & 15) + SHORTEST_MATCH;
-        let offset = usize::from(u16::from_le_bytes([sequence[literal_bytes + 1], sequence[literal_bytes + 2]]));
+        let token = usize::from(sequence[0]);
+        let offset_at = |at: usize| usize::from(u16::from_le_bytes([sequence[at], sequence[at + 1]]));
+        if token < token_limit && token + SHORTEST_MATCH <= offset_at(1) && offset_at(1) <= size {
+            copy_fixed::<MAX_SHORT_MATCH>(out, size, offset_at(1));
+            size += token + SHORTEST_MATCH;
+            input = &input[3..];
+            continue;
+        }
+        let literal_bytes = token >> 4;
         let match_at = size + literal_bytes;
-        if literal_bytes == LONG || match_bytes > MAX_MATCH || offset < match_bytes || offset > match_at {
+        let offset = offset_at(1 + literal_bytes);
+        if literal_bytes == LONG || offset > match_at {
             break;
         }
-        out[size..size + COPY_BYTES].copy_from_slice(&sequence[1..=COPY_BYTES]);
-        let from = match_at - offset;
-        out.copy_within(from..from + MAX_MATCH, match_at);
-        size = match_at + match_bytes;
-        input = &input[literal_bytes + 3..];
+        out[size..size + LITERAL_COPY_BYTES].copy_from_slice(&sequence[1..=LITERAL_COPY_BYTES]);
+        let match_bytes = (token & LONG) + SHORTEST_MATCH;
+        if match_bytes <= MAX_SHORT_MATCH {
+            if offset < match_bytes {
+                break;
+            }
+            copy_fixed::<MAX_SHORT_MATCH>(out, match_at, offset);
+            size = match_at + match_bytes;
+            input = &input[literal_bytes + 3..];
+        } else {
+            let more = sequence[literal_bytes + 3];
+            if more == u8::MAX || offset < MATCH_COPY_BYTES {
+                break;
+            }
+            size = match_at + match_bytes + usize::from(more);
+            let mut at = match_at;
+            while at < size {
+                copy_fixed::<MATCH_COPY_BYTES>(out, at, offset);
+                at += MATCH_COPY_BYTES;
+            }
+            input = &input[literal_bytes + 4..];
+        }
+        *literal_runs += usize::from(literal_bytes > 0);
+        token_limit = if *literal_runs * RARE_LITERALS_BYTES <= size { LONG } else { 0 };
     }
     (input, size)
+}
+
+/// Copies `BYTES` bytes to position `at` from `offset` bytes before it.
+#[inline(always)]
+fn copy_fixed<const BYTES: usize>(out: &mut [u8], at: usize, offset: usize) {
+    out.copy_within(at - offset..at - offset + BYTES, at);
 }
 
 /// Fills `out[at..end]` with the bytes from position `from` on. If the two ranges overlap, `out[from..at]` repeats.
@@ -367,20 +415,36 @@ mod tests {
         }
     }
 
+    #[test]
+    fn checks_the_offset_of_a_sequence_without_literals() {
+        let before = [[0x1F, b'a', 1, 0, 255, 0].as_slice(), &[0x04, 100, 0].repeat(40)].concat();
+        let size = 1 + 19 + 255 + 40 * 8;
+        for offset in [0, 1, 7, 8, size, size + 1] {
+            let block = [&before[..], &[0x04], &u16::to_le_bytes(offset), &[0xF0, 25], &[b'z'; 40]].concat();
+            let mut buffer = vec![0xEE; 2000];
+            let decoded = decode_block(&block, &mut Output { buffer: &mut buffer, start: 10, max_size: 1 << 16 });
+            assert_eq!(decoded.is_some(), (1..=size).contains(&offset), "offset {offset}");
+            assert_eq!(decoded.map(|size| buffer[10..10 + size].to_vec()), decode_plainly(&block, 1 << 16));
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         /// The buffer has earlier contents, which must stay before the block and must never appear in it.
         #[test]
         fn agrees_with_a_plain_decoder(
-            runs in vec((0u8..12, 1usize..24), 0..200),
+            runs in vec((0u8..12, prop_oneof![20 => 1usize..12, 1 => 1usize..256]), 0..200),
+            repeats in 0usize..6,
             edits in vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
             spare_bytes in -3isize..80,
             start in 0usize..100,
             stale_bytes in 0usize..3000,
         ) {
             let word = |&(word, len): &(u8, usize)| (0..len as u8).map(move |at| word * 16 + at % (word + 1));
-            let data: Vec<u8> = runs.iter().flat_map(word).collect();
+            // The same words in other orders are matches without literals between them.
+            let reordered = (1..=repeats).flat_map(|step| runs.iter().rev().step_by(step));
+            let data: Vec<u8> = runs.iter().chain(reordered).flat_map(word).collect();
             let mut block = lz4_flex::block::compress(&data);
             let max_size = data.len().saturating_add_signed(spare_bytes);
             if max_size >= data.len() {

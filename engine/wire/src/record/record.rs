@@ -297,6 +297,29 @@ pub(super) async fn next_record(
     Ok(record)
 }
 
+/// Passes up to `max_records` records to `visit`, as long as they are whole in the buffer of `stream`. That is faster
+/// than [`next_record`], which must read the record at which this function stops, and reports any error in it.
+#[inline(always)]
+pub(super) fn read_buffered(
+    stream: &mut Stream<'_>,
+    max_records: i32,
+    max_bytes: u64,
+    mut visit: impl FnMut(&Parsed<&[u8]>),
+) {
+    let mut source = SliceSource::new(stream.buffered());
+    let mut consumed = 0;
+    for _ in 0..max_records {
+        let Ok(end) = read_end(&mut source) else { break };
+        if end > source.total || end - source.position() > max_bytes {
+            break;
+        }
+        let Ok(record) = read_fields(&mut source, end) else { break };
+        visit(&record);
+        consumed = end;
+    }
+    stream.skip_buffered(consumed);
+}
+
 /// Parses a large record like [`read_fields`], but lets other tasks run while it skips over the key, value and headers.
 ///
 /// A malicious batch can decompress to one huge record, so yielding only between records could stall the core.

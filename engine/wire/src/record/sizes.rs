@@ -35,8 +35,8 @@ impl ZstdSizes {
         self.window.min(self.output) + ZSTD_OVERHEAD_BYTES
     }
 
-    /// If the data is one frame with at most one compressed block, returns the most bytes that a block of this frame may
-    /// have, before or after decompression.
+    /// If the data is one frame with at most one compressed block, returns the most bytes that a block of this frame
+    /// may have, before or after decompression.
     pub(super) fn single_block_bytes(self) -> Option<usize> {
         let is_single = self.frames == 1 && self.output <= ZSTD_BLOCK_BYTES && self.window < ZSTD_MAX_WINDOW_BYTES;
         is_single.then_some(self.window.min(ZSTD_BLOCK_BYTES))

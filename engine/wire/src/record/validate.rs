@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Waker};
 
 use super::batch::{self, BatchError, BatchView, HEADER_SIZE, NO_PRODUCER_ID, NO_TIMESTAMP, TimestampType};
 use super::compression::{Codec, CompressionError, Encoder, Scratch, Stream, StreamError};
-use super::record::{Parsed, SliceSource, Source, next_record, read_record};
+use super::record::{Parsed, SliceSource, Source, next_record, read_buffered, read_record};
 
 /// First Produce version that may carry zstd (KIP-110).
 const FIRST_VERSION_WITH_ZSTD: i16 = 7;
@@ -150,8 +150,8 @@ impl Checked {
         self.recompressed.as_ref().map_or(0, Vec::capacity)
     }
 
-    /// Completes the validation. If necessary, rewrites the batch header with the topic's timestamp type and the correct
-    /// maxTimestamp. `records` must be the bytes that were checked, and `now_ms` is the append time.
+    /// Completes the validation. If necessary, rewrites the batch header with the topic's timestamp type and the
+    /// correct maxTimestamp. `records` must be the bytes that were checked, and `now_ms` is the append time.
     pub fn stamp(self, records: &[u8], now_ms: i64) -> Validated<'_> {
         let source = BatchView::parse(records).expect("a checked batch must parse");
         let bytes = self.recompressed.map_or(Cow::Borrowed(source.bytes()), Cow::Owned);
@@ -588,15 +588,26 @@ impl<'r> RecordValidator<'r> {
         on_progress: &impl AsyncFn(usize),
     ) -> Result<(), Rejected> {
         let mut reported = 0;
-        for index in 0..self.count {
+        let mut index = 0;
+        while index < self.count {
             let record = next_record(stream, max_record_bytes, &mut reported, on_progress).await?;
             self.record(index, &record);
+            index = self.buffered(stream, index + 1, max_record_bytes);
         }
         on_progress((stream.position() - reported) as usize).await;
         match stream.at_end(on_progress).await? {
             true => Ok(()),
             false => Err(Rejected::invalid("unexpected bytes after the last record")),
         }
+    }
+
+    /// Validates the records that are whole in the stream's buffer, from number `index` on. Returns the next number.
+    fn buffered(&mut self, stream: &mut Stream<'_>, mut index: i32, max_record_bytes: u64) -> i32 {
+        read_buffered(stream, self.count - index, max_record_bytes, |record| {
+            self.record(index, record);
+            index += 1;
+        });
+        index
     }
 
     fn records<S: Source>(&mut self, source: &mut S) -> Result<(), S::Error> {

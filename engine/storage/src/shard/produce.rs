@@ -1,8 +1,8 @@
 //! The write path of a partition leader.
 //!
-//! A produced batch is validated in [`prevalidation`] on the core that has received it, or else in the owner's [`queue`].
-//! It waits for capacity in [`backpressure`], and enters the log in [`appends`]. Transaction markers enter the log through
-//! [`transactions`].
+//! A produced batch is validated in [`prevalidation`] on the core that has received it, or else in the owner's
+//! [`queue`]. It waits for capacity in [`backpressure`], and enters the log in [`appends`]. Transaction markers enter
+//! the log through [`transactions`].
 
 mod appends;
 pub(super) mod backpressure;

@@ -176,8 +176,8 @@ async fn resolve(
     }
 }
 
-/// Sends the batches of `request` to the cores that own their partitions. `errors` is empty, or has an entry for each of
-/// `parts`: a retriable error that the batch must get, or `NONE`.
+/// Sends the batches of `request` to the cores that own their partitions. `errors` is empty, or has an entry for each
+/// of `parts`: a retriable error that the batch must get, or `NONE`.
 fn send(
     broker: &Broker,
     context: &RequestContext,

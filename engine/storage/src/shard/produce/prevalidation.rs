@@ -1,5 +1,5 @@
-//! Validates produced batches on the core that has received them, before they go to the shard that owns their partition.
-//! The connections of a hot partition thus share its checksums and decompression among their cores.
+//! Validates produced batches on the core that has received them, before they go to the shard that owns their
+//! partition. The connections of a hot partition thus share its checksums and decompression among their cores.
 //!
 //! The verdict travels with the batch, and names the rules of this core's image. The owner validates the batch again
 //! only if its own rules differ. Everything that depends on the log stays with the owner, including the append time.
@@ -84,8 +84,8 @@ impl Prevalidator {
         }
     }
 
-    /// Returns true if a batch for another shard must go through [`Prevalidator::enqueue`]: it is worth validating here,
-    /// or must not overtake a batch that is.
+    /// Returns true if a batch for another shard must go through [`Prevalidator::enqueue`]: it is worth validating
+    /// here, or must not overtake a batch that is.
     #[inline]
     pub fn wants(&self, batch: &ProduceBatch) -> bool {
         is_worth_validating(batch) || self.held.has_predecessor(batch)
@@ -196,11 +196,11 @@ impl Prevalidator {
             topic: self.topic_rules(&image, topic)?,
             name: PartitionName::InTopic(topic.clone(), id.partition),
         };
-        let lacks_memory = budget.has_waiters(Class::Requests) && rules.recompresses(&batch.part);
-        (!lacks_memory && !oversized::is_oversized(records, &rules.topic, budget)).then_some(rules)
+        let is_memory_short = budget.has_waiters(Class::Requests) && rules.recompresses(&batch.part);
+        (!is_memory_short && !oversized::is_oversized(records, &rules.topic, budget)).then_some(rules)
     }
 
-    /// Returns the rules of a topic of `image`, or `None` if the cache has no room for them.
+    /// Returns the rules of a topic of `image`, or `None` if the cache is full.
     fn topic_rules(&self, image: &MetadataImage, topic: &Topic) -> Option<TopicRules> {
         let mut cache = self.cache.borrow_mut();
         if cache.image_offset != image.offset {

@@ -260,8 +260,8 @@ impl Shard {
         }
     }
 
-    /// Returns the validation rules for a batch. Rejects the batch instead if its partition cannot accept appends, or if
-    /// the receiving core has already decided on a retriable error.
+    /// Returns the validation rules for a batch. Rejects the batch instead if its partition cannot accept appends, or
+    /// if the receiving core has already decided on a retriable error.
     fn rules_or_reject(&self, batch: &ProduceBatch) -> Option<BatchRules> {
         if let Some(Prevalidation::Retriable(error)) = batch.prevalidation.as_deref() {
             self.send_retriable(batch, *error);

@@ -2,8 +2,8 @@
 //!
 //! A validation first gets one time slice. One that needs longer continues on a [slow path](super::slow_path).
 //!
-//! Invariant: without a permit, a core holds the memory of at most two validations: one within its first time slice, and
-//! one slow validation.
+//! Invariant: without a permit, a core holds the memory of at most two validations: one within its first time slice,
+//! and one slow validation.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -36,8 +36,8 @@ pub(super) struct Outcome {
     /// The rules for which `verdict` holds.
     pub(super) rules: TopicRules,
     pub(super) verdict: Result<Checked, Rejected>,
-    /// CPU work that the validation took, in the units that [`YieldBudget`] counts to decide when a task must yield. For
-    /// a batch that needs no codec it is 0, because the caller counts each batch's size on the wire.
+    /// CPU work that the validation took, in the units that [`YieldBudget`] counts to decide when a task must yield.
+    /// For a batch that needs no codec it is 0, because the caller counts each batch's size on the wire.
     pub(super) cost: usize,
 }
 

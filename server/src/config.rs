@@ -120,8 +120,8 @@ pub struct Serve {
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
     /// Total disk space for the journals, such as 2GiB. Each core has a journal: a write-ahead log that holds records
-    /// until they are flushed to segments [default: starts small and grows with load to 256MiB per core, or less on a
-    /// small disk]
+    /// until they are flushed to segments [default: starts small and grows with load to 512MiB per core, or less with
+    /// more than eight cores or on a small disk]
     #[arg(long, value_name = "SIZE")]
     journal: Option<String>,
     /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). To stay below it, the broker

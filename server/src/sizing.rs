@@ -17,9 +17,10 @@ const MEMORY_PER_SHARD: u64 = 1 << 30;
 /// File descriptors that each shard needs to work well: half for its journal and segments, and half for its runtime
 /// and connections.
 const DESCRIPTORS_PER_SHARD: usize = 128;
-/// The size in bytes to which a shard's journal may grow by default. Crash recovery reads about three eighths of the
-/// journal, which at this size takes a fraction of a second.
-const MAX_JOURNAL_PER_SHARD: u64 = 256 << 20;
+/// The largest size in bytes to which a shard's journal may grow by default. A larger journal makes each drain larger.
+const MAX_JOURNAL_PER_SHARD: u64 = 512 << 20;
+/// The default journals of a node may together grow to this many bytes, or each to half of [`MAX_JOURNAL_PER_SHARD`].
+const MAX_JOURNALS: u64 = 4 << 30;
 /// The default journals may grow to the size of their disk divided by this number.
 const JOURNAL_DISK_DIVISOR: u64 = 16;
 /// Combined size in bytes with which the default journals of a node start.
@@ -117,7 +118,8 @@ impl DefaultJournal {
 
     /// Chooses the sizes for a node with `shards` shards (at least 1), whose journals are on `disks`.
     pub fn new(shards: u64, disks: &[JournalDisk], max_disk: Option<MaxDisk>) -> DefaultJournal {
-        let (mut initial, mut max) = (INITIAL_JOURNALS / shards, MAX_JOURNAL_PER_SHARD);
+        let mut initial = INITIAL_JOURNALS / shards;
+        let mut max = (MAX_JOURNALS / shards).clamp(MAX_JOURNAL_PER_SHARD / 2, MAX_JOURNAL_PER_SHARD);
         for JournalDisk { space, journals, .. } in disks {
             let usable = match max_disk {
                 None => space.bytes / journals,
@@ -150,7 +152,7 @@ mod tests {
             let journal = DefaultJournal::new(shards, &[disk(bytes, available, shards)], max_disk);
             (journal.initial >> 20, journal.max >> 20)
         };
-        assert_eq!(mib(2, 1 << 40, 1 << 40, None), (128, 256));
+        assert_eq!(mib(2, 1 << 40, 1 << 40, None), (128, 512));
         assert_eq!(mib(63, 1 << 40, 1 << 40, None), (4, 256));
         assert_eq!(mib(15, 6 << 30, 6 << 30, None), (16, 32));
         assert_eq!(mib(15, 1 << 40, 1 << 30, None), (8, 256));

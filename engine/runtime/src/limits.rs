@@ -120,6 +120,20 @@ pub const SEAL_AFTER: Duration = Duration::from_millis(50);
 /// to the partition's segment file.
 pub const DRAIN_BYTES: usize = 512 << 10;
 
+/// A log with fewer than this many undrained bytes has them copied forward to the current journal file, instead of being
+/// drained because of their age. One journal write serves many logs, whereas a drain costs a write and a flush per log.
+pub const COPY_FORWARD_BYTES: usize = 16 << 10;
+
+/// The sum of the drain windows of a node's shards, in bytes. A restart reads about this much from the journals and
+/// copies half of it.
+pub const NODE_DRAIN_WINDOW_BYTES: u64 = 2 << 30;
+
+/// Maximum number of a segment's index entries that a checkpoint stores in order to save a flush of the index file.
+pub const MAX_PENDING_RANGES: usize = 16;
+
+/// Like [`MAX_PENDING_RANGES`], while a log bypasses the journal. A flush of the index then delays acknowledgements.
+pub const MAX_PENDING_RANGES_IN_BYPASS: usize = 256;
+
 /// Maximum number of times that a low-traffic partition's batches are copied forward to a newer file of the write-ahead
 /// journal. After that, they are written to the partition's segment.
 ///
@@ -191,7 +205,7 @@ pub const EXTENTS_JOURNAL_BYTES: usize = 6 << 10;
 
 /// Maximum bytes of batches that one partition may queue for direct writes. A direct write puts large batches straight
 /// into the segment file, bypassing the write-ahead journal. Appends wait while the queue is full.
-pub const DIRECT_QUEUE_BYTES: usize = 4 << 20;
+pub const DIRECT_QUEUE_BYTES: usize = 16 << 20;
 
 /// Maximum number of partitions that one core drains at once. Draining writes a partition's batches from the
 /// write-ahead journal to its segment files.
@@ -199,7 +213,7 @@ pub(crate) const MAX_CONCURRENT_DRAINS: usize = 8;
 
 /// Maximum number of segments that one core flushes concurrently. The file system combines concurrent flushes, so
 /// flushing a thousand partitions takes only tens of file system commits.
-pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 32;
+pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 16;
 
 /// Maximum bytes of a segment that one checksum covers. Each entry of the segment's offset index stores a checksum for
 /// a range of consecutive batches. A batch larger than this limit forms a range by itself.

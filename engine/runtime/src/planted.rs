@@ -156,6 +156,16 @@ pub enum Bug {
     DirectWriteDropsLastBlock,
     /// Deliberate bug: a segment is sealed, and so truncated, before it counts the direct writes that were made to it.
     RollCutsUnsettledWrite,
+    /// Deliberate bug: a log bypasses the journal before a checkpoint covers its earlier batches, so that startup has to
+    /// copy its extents.
+    ExtentBeforeCheckpoint,
+    /// Deliberate bug: the checkpoint of a startup omits the producer state from the extents that it covers.
+    ExtentProducersNotCheckpointed,
+    /// Deliberate bug: recovery does not add the transactions that extents abort to the transaction index.
+    ExtentAbortsForgotten,
+    /// Deliberate bug: a checkpoint omits the index entries that are not in the index file, so that their CRCs are later
+    /// computed from the disk.
+    IndexEntriesNotCheckpointed,
     /// Deliberate bug: a partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
     /// Deliberate bug: offset commits from a stale group generation are accepted.

@@ -251,6 +251,10 @@ pub struct JournalStats {
     pub written_bytes: Counter,
     /// Bytes written directly to segments instead of to the journal, including padding.
     pub bypassed_bytes: Counter,
+    /// The number of durable writes directly to segments.
+    pub bypass_writes: Counter,
+    /// Bytes of batches that startup copied into the journal.
+    pub adopted_bytes: Counter,
     /// The number of non-empty commit groups that became durable. A commit group is a set of batches written and
     /// flushed to the write-ahead journal together.
     pub commit_groups: Counter,
@@ -291,6 +295,8 @@ pub struct HousekeepingStats {
     pub drains: Counter,
     /// Bytes of batches drained, that is, copied from the write-ahead journal to their segment files.
     pub drained_bytes: Counter,
+    /// The number of flushes of segment files and their offset indexes, without the writes that bypass the journal.
+    pub segment_flushes: Counter,
     /// Duration of each completed checkpoint, including the segment flushes before it. A checkpoint records on disk
     /// what the segments hold and where replay of the write-ahead journal starts after a crash.
     pub checkpoints: Histogram,

@@ -36,6 +36,7 @@ use crate::link::connection::ShardPeer;
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
+use crate::log::journal::device::NodeDevices;
 use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
 use crate::memory::{self, Allowance, MemoryBudget};
 use crate::metadata::MetadataImage;
@@ -148,6 +149,7 @@ pub struct ShardRecovery {
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
+    pub(super) devices: Arc<NodeDevices>,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }

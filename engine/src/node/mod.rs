@@ -55,10 +55,10 @@ use crate::io::local::Notify;
 use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::store::ObjectStore;
 use crate::io::{Class, Io, LocalFuture};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES, MIN_MEMORY_PER_CORE};
+use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES};
 use crate::log::journal::DiskFailure;
 use crate::log::journal::growth::resumed_file_bytes;
-use crate::log::journal::reserve::CopyLimits;
+use crate::log::journal::reserve::{placeholder_bytes, startup_bytes};
 use crate::log::recovery::RecoveredJournal;
 use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
 use crate::metadata::Settings;
@@ -163,20 +163,18 @@ impl NodeConfig {
 
     /// Returns the initial total size of the startup reserves of all shards, in bytes.
     pub(super) fn all_reserve_bytes(&self) -> u64 {
-        self.copy_limits().placeholder_bytes(self.journal_file_bytes(None)) * self.shards as u64
+        placeholder_bytes(self.copy_limit(), self.journal_file_bytes(None)) * self.shards as u64
     }
 
-    /// Returns the limits on the batches that a shard's next startup has to copy.
-    pub(super) fn copy_limits(&self) -> CopyLimits {
-        let memory = self.core_memory_bytes();
-        let bypassed = if self.journal_bypass == BypassPolicy::Off { 0 } else { memory.max(MIN_MEMORY_PER_CORE) / 4 };
-        CopyLimits { undrained: memory / 4, bypassed }
+    /// Returns the most bytes of batches that a shard's next startup has to copy.
+    pub(super) fn copy_limit(&self) -> u64 {
+        self.core_memory_bytes() / 4
     }
 
     /// Returns the disk space in bytes that one new journal needs, including the space reserved for the next startup.
     pub fn new_journal_disk_bytes(&self) -> u64 {
         let file_bytes = self.journal_file_bytes(None);
-        file_bytes * JOURNAL_FILES as u64 + self.copy_limits().reserve_bytes(file_bytes)
+        file_bytes * JOURNAL_FILES as u64 + startup_bytes(self.copy_limit(), file_bytes)
     }
 
     /// Returns the directories that contain the journals, one per data directory. A broker's first startup creates

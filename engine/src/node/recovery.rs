@@ -1,12 +1,12 @@
 //! A shard's startup recovery: it reads journals, takes over its logs and releases the old journal files.
 //!
-//! Records not yet written to segments are copied into a new journal file, and a checkpoint is written. The copies
+//! Records that are only in the old journals are copied into a new journal file, and a checkpoint is written. The copies
 //! carry a higher owner epoch, a per-log counter that makes later recoveries ignore the originals. The old files are
 //! released only after every shard has done this.
 //!
 //! Invariant: a crash at any point leaves either the old files or their complete replacement.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -158,6 +158,16 @@ impl Core {
         let begin = known.as_ref().map_or_else(|| JournalStart::new(io), |journal| journal.start);
         let next_name = known.as_ref().map_or(0, |journal| journal.next_name);
         let generation = known.as_ref().map_or(0, |journal| journal.generation);
+        let mut devices = BTreeMap::new();
+        let mut device_of = async |dir: &Path| {
+            let filesystem = io.disk_space(dir).await.map_or(0, |space| space.id);
+            let open = || start.devices.open(filesystem, config.journal_bypass.min_load_percent());
+            devices.entry(filesystem).or_insert_with(open).clone()
+        };
+        let mut data_dirs = Vec::new();
+        for data_dir in &config.data_dirs {
+            data_dirs.push((data_dir.clone(), device_of(data_dir).await));
+        }
         let journal = Journal::new(
             io.clone(),
             JournalConfig {
@@ -166,6 +176,7 @@ impl Core {
                 max_file_bytes,
                 memory_bytes: config.core_memory_bytes(),
                 min_write_interval: config.min_journal_write_interval(),
+                device: device_of(&dir).await,
             },
             begin,
             reusable,
@@ -173,7 +184,7 @@ impl Core {
             self.0.failure.clone(),
         );
         journal.arena().count_in(&self.0.memory_budget);
-        let reserve = StartupReserve::from_existing(io, &dir, config.copy_limits(), file_bytes).await;
+        let reserve = StartupReserve::from_existing(io, &dir, config.copy_limit(), file_bytes).await;
         let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
         if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {
             checkpoint.write_first(begin.file_sequence).await?;
@@ -187,7 +198,7 @@ impl Core {
         }
         *self.0.published.borrow_mut() = start.image.clone().into();
         self.0.link_identity.set(start.sender);
-        let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
+        let data_dirs = DataDirs::new(&data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;
         let shard = Shard::new(ShardStart {
@@ -257,9 +268,7 @@ impl Core {
             found.push((id, pieces));
         }
         // Replay only after all logs are restored: producer state in the journal is newer than that in any checkpoint.
-        for (id, pieces) in found {
-            shard.adopter.adopt(id, pieces).await?;
-        }
+        shard.adopter.adopt(found).await?;
         let is_lost = |id: PartitionId| start.has_unknown_loss || start.locations.recreated.contains(&id);
         shard.create_missing_partitions(&start.image, |id| is_lost(id) && !config.accept_loss);
         shard.update_partition_memory(&start.image);

@@ -27,6 +27,7 @@ use super::strays::{DirScan, PartitionLocations};
 use super::{JournalLocation, StartError, identity};
 use crate::io::{Class, File};
 use crate::limits::MIN_MEMORY_PER_CORE;
+use crate::log::journal::device::NodeDevices;
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::segment::trash::{self, Trash};
@@ -275,11 +276,11 @@ impl Core {
         let Recovered { logs, mut journals, has_unknown_loss, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
-        let limits = self.config().copy_limits();
+        let copy_limit = self.config().copy_limit();
         let (mut has_released, mut was_reduced, mut failed) = (false, false, None);
         for journal in &journals {
             let file_bytes = self.config().journal_file_bytes(Some(journal));
-            let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, limits, file_bytes).await;
+            let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, copy_limit, file_bytes).await;
             was_reduced |= reserve.was_reduced();
             match reserve.release_if_needed(shards).await {
                 Ok(released) => has_released |= released,
@@ -309,7 +310,9 @@ impl Core {
         let rate_limiters = Arc::new(NodeRateLimiters::default());
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
+        let devices = Arc::new(NodeDevices::default());
         let start = |shard| ShardRecovery {
+            devices: devices.clone(),
             image: image.clone(),
             journal: journal_of(shard),
             logs: Vec::new(),

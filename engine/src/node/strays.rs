@@ -359,7 +359,7 @@ impl<'a> DirScan<'a> {
             entries.iter().any(|entry| path.file_name().is_some_and(|name| name == entry.name.as_str()))
         };
         let log = self.recovered.logs.get(&id);
-        let of_checkpoint = log.into_iter().flat_map(|log| log.record.segments.iter().copied());
+        let of_checkpoint = log.into_iter().flat_map(|log| log.record.segments.iter().cloned());
         let of_journal = log.into_iter().flat_map(|log| &log.steps).filter_map(|piece| match piece {
             ReplayStep::Extent(_, extent) => Some(Segment::new(extent.segment)),
             _ => None,

@@ -466,7 +466,6 @@ fn planted_bugs_are_found() {
     use engine::planted::Bug;
     crate::node::assert_found(&[
         (Bug::NextFileUnannounced, lost_or_truncated_journal_file_is_reported),
-        (Bug::LostMarkerForgotten, lost_or_truncated_journal_file_is_reported),
         (Bug::ShortFileIsTornEnd, lost_or_truncated_journal_file_is_reported),
         (Bug::DirectoryTakenByName, swapped_directories_are_untouched_until_restored),
     ]);

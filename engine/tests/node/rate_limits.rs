@@ -29,13 +29,16 @@ fn filled(name: &str, partitions: i32, config: NodeConfig, topic: &[(&str, &str)
     settings.insert(name.to_owned(), RATE.to_string());
     settings.insert("log.retention.check.interval.ms".to_owned(), "100".to_owned());
     let config = NodeConfig { settings: Settings::new(1, settings).expect("valid settings"), ..config };
-    let broker = Broker::start(world, node, config, partitions, &[&[("segment.ms", "100")], topic].concat());
+    let topic = [&[("segment.ms", "100")], topic].concat();
+    let broker = Broker::start(world.clone(), node, config.clone(), partitions, &topic);
     for number in 0..BATCHES {
         let mut batch = BatchBuilder::new();
         batch.append(i64::from(number) * 1000, Some(&number.to_be_bytes()), Some(&[1; VALUE_BYTES]), &[]);
         assert_eq!(broker.append_one(broker.id(number % partitions), &batch), ErrorCode::None);
     }
-    broker
+    // A clean stop puts every batch into a segment.
+    broker.stop();
+    Broker::start(world, node, config, partitions, &topic)
 }
 
 fn with_settings(settings: &[(&str, &str)]) -> NodeConfig {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use engine::io::Io;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
-use engine::node::NodeConfig;
+use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{
@@ -156,6 +156,10 @@ impl Model {
 
     fn end_transaction(&mut self, broker: &Broker, at: usize) {
         let committed = self.draw(2) == 0;
+        self.finish_transaction(broker, at, committed);
+    }
+
+    fn finish_transaction(&mut self, broker: &Broker, at: usize, committed: bool) {
         let producer = &mut self.producers[at];
         if !producer.open.is_empty() {
             let previous = broker.write_marker(0, (producer.id, producer.epoch), committed);
@@ -214,6 +218,57 @@ fn only_committed_records_are_visible_across_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(4);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     (first..first + seeds).for_each(run_seed);
+}
+
+#[test]
+fn transactions_in_extents_survive_repeated_crashes() {
+    for seed in 0..2 {
+        let world = Rc::new(World::new(seed, Faults::none()));
+        let node = world.add_node();
+        let mut model = Model::new(seed);
+        let config = NodeConfig { journal_bypass: BypassPolicy::MinBatch(1), ..TestNode::config(1) };
+        // Every second run only recovers, and so tests the checkpoint that the startup before it wrote.
+        for steps in [150, 0, 150, 0, 20] {
+            let broker = Broker::start(world.clone(), node, config.clone(), 1, &[("segment.bytes", "1048576")]);
+            model.check(&broker);
+            (0..steps).for_each(|_| model.step(&broker));
+            world.crash(node, CrashKind::PowerLoss);
+        }
+    }
+}
+
+#[test]
+fn lost_abort_marker_does_not_let_the_next_commit_decide() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let config = NodeConfig { journal_bypass: BypassPolicy::MinBatch(1), ..TestNode::config(1) };
+    let broker = Broker::start(world.clone(), node, config.clone(), 1, &[]);
+    let mut model = Model::new(1);
+    for committed in [false, true] {
+        model.produce(&broker, 0);
+        model.finish_transaction(&broker, 0, committed);
+    }
+    world.crash(node, CrashKind::Kill);
+    let path = std::path::Path::new("/data/t-0/00000000000000000000.log");
+    let mut content = world.file_content(node, path).expect("the segment exists");
+    let marker_at = engine::record::batches(&content).flatten().next().expect("the first batch").total_size();
+    content[marker_at + 30] ^= 1;
+    world.put_file(node, path, &content);
+    for _ in 0..2 {
+        let broker = Broker::start(world.clone(), node, config.clone(), 1, &[]);
+        assert_eq!(broker.try_read(0, true).error, ErrorCode::CorruptMessage, "the outcome is unknown");
+        assert_eq!([0, 2].map(|offset| broker.try_read(offset, false).error), [ErrorCode::None; 2]);
+        world.crash(node, CrashKind::PowerLoss);
+    }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_in_the_recovery_of_extents_are_found() {
+    use engine::planted::Bug;
+    crate::node::assert_found(&[(Bug::LostMarkerForgotten, lost_abort_marker_does_not_let_the_next_commit_decide)]);
+    let bugs = [Bug::ExtentProducersNotCheckpointed, Bug::ExtentAbortsForgotten];
+    crate::node::assert_found(&bugs.map(|bug| (bug, transactions_in_extents_survive_repeated_crashes as fn())));
 }
 
 /// Returns the contents of all files whose path ends with `ending`.

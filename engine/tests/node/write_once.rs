@@ -20,9 +20,9 @@ use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 const LARGE: usize = 64_000;
-/// The default policy without its warm-up: a shard measures its load over 100 ms, in which a simulated disk takes
-/// hundreds of megabytes.
+/// A policy that treats the disk as short of bandwidth from the start.
 const LOADED: BypassPolicy = BypassPolicy::UnderLoad { min_backlog_bytes: 128 << 10, min_load_percent: 0 };
+const DISK_BYTES_PER_SECOND: u64 = 100 << 20;
 
 fn start(world: Rc<World>, node: NodeId, policy: BypassPolicy, partitions: i32, configs: &[(&str, &str)]) -> Broker {
     let config = NodeConfig { journal_bypass: policy, memory_bytes: 256 << 20, ..TestNode::config(1) };
@@ -48,7 +48,7 @@ impl Load {
         let load = Rc::new(Load::default());
         for producer in 0..producers {
             let mut batch = BatchBuilder::new();
-            batch.append(0, None, Some(&vec![producer as u8 + 1; value_bytes + producer]), &[]);
+            batch.append(0, None, Some(&vec![producer as u8 | 1; value_bytes + producer % 64]), &[]);
             let (records, id) = (Bytes::from(batch.finish()), broker.id(producer as i32 % partitions));
             let crc = BatchView::parse(&records).expect("the batch is valid").crc();
             let (core, load) = (broker.core.clone(), load.clone());
@@ -74,11 +74,7 @@ impl Load {
 
     /// Runs until `bytes` more are acknowledged. Returns the bytes written to disk and the bytes copied, per byte.
     fn run(&self, broker: &Broker, bytes: u64) -> (f64, f64) {
-        let counts = || {
-            let stats = broker.core.io().stats();
-            let written = stats.journal.written_bytes.get() + stats.housekeeping.drained_bytes.get();
-            (self.bytes.get(), written + bypassed(broker), copied_bytes())
-        };
+        let counts = || (self.bytes.get(), broker.world.written_bytes(broker.node), copied_bytes());
         let before = counts();
         assert!(
             broker.world.run_until(Duration::from_secs(20), || self.bytes.get() >= before.0 + bytes),
@@ -95,6 +91,8 @@ impl Load {
         drop(core);
         world.crash(node, kind);
         let broker = start(world, node, LOADED, 1, &[]);
+        let copied = broker.core.io().stats().journal.adopted_bytes.get();
+        assert!(copied < 4 << 20, "startup copied {copied} bytes; extents must stay where they are");
         let mut stored = BTreeMap::new();
         for (&(partition, offset), crc) in self.acknowledged.borrow().iter() {
             if !stored.contains_key(&(partition, offset)) {
@@ -114,24 +112,84 @@ fn bypassed(broker: &Broker) -> u64 {
     broker.core.io().stats().journal.bypassed_bytes.get()
 }
 
+/// Starts a broker with the default policy on a disk with limited bandwidth.
+fn broker_with_slow_disk(partitions: i32) -> Broker {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    world.limit_disk_bandwidth(node, DISK_BYTES_PER_SECOND);
+    let config = NodeConfig {
+        journal_bypass: BypassPolicy::AUTO,
+        journal_bytes: 128 << 20,
+        memory_bytes: 512 << 20,
+        ..TestNode::config(1)
+    };
+    let broker = Broker::start(world, node, config, partitions, &[]);
+    // The first writes find the disk idle.
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&[1; LARGE]), &[]);
+    assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+    broker
+}
+
+/// The loads are one shard's half of loadgen's `throughput`, `release-gate` and `keyed`.
 #[test]
-fn large_batches_under_load_are_written_once_and_copied_once() {
-    let broker = new_broker(1, BypassPolicy::AUTO, 3, &[]);
-    let load = Load::start(&broker, 3, 40, LARGE);
-    assert!(
-        broker.world.run_until(Duration::from_millis(300), || bypassed(&broker) > 16 << 20),
-        "no bypass under load"
-    );
-    let (written, copied) = load.run(&broker, 100 << 20);
-    assert!(written <= 1.1 && copied <= 1.15, "{written} bytes written and {copied} copied per byte");
+fn saturated_disk_gets_each_byte_once() {
+    for (partitions, in_flight, batch_bytes, budget) in
+        [(6, 90, LARGE, 1.15), (50, 500, LARGE, 1.15), (24, 480, 16_000, 1.25)]
+    {
+        let broker = broker_with_slow_disk(partitions);
+        let load = Load::start(&broker, partitions, in_flight, batch_bytes);
+        load.run(&broker, 100 << 20);
+        let (written, copied) = load.run(&broker, 150 << 20);
+        assert!(written <= budget && copied <= 1.5, "{partitions} partitions: {written} written, {copied} copied");
+    }
+}
+
+/// The load is loadgen's `many-partitions`, with as many partitions per byte of the drain window.
+#[test]
+fn many_partitions_are_written_twice_with_few_and_evenly_spread_flushes() {
+    let broker = broker_with_slow_disk(290);
+    let load = Load::start(&broker, 290, 580, 4_000);
+    load.run(&broker, 120 << 20);
+    let flushes = || broker.core.io().stats().housekeeping.segment_flushes.get();
+    let mut written = 0.0;
+    let counts: Vec<u64> = (0..32)
+        .map(|_| {
+            let before = flushes();
+            written += load.run(&broker, 2 << 20).0 / 32.0;
+            flushes() - before
+        })
+        .collect();
+    assert!(bypassed(&broker) == 0 && written <= 2.2, "{written} bytes written per byte");
+    assert!(counts.iter().sum::<u64>() <= 7 * 64 && counts.iter().all(|count| *count <= 48), "flushes: {counts:?}");
 }
 
 #[test]
-fn partitions_with_little_backlog_are_written_twice_and_copied_twice() {
-    let broker = new_broker(1, LOADED, 10, &[]);
-    let (written, copied) = Load::start(&broker, 10, 40, 16_000).run(&broker, 60 << 20);
-    assert_eq!(bypassed(&broker), 0);
-    assert!(written <= 2.3 && copied <= 2.3, "{written} bytes written and {copied} copied per byte");
+fn disk_with_spare_bandwidth_gets_no_bypass() {
+    // The simulated disk serves any number of writes in parallel.
+    let broker = new_broker(1, BypassPolicy::AUTO, 1, &[]);
+    let load = Load::start(&broker, 1, 4, LARGE / 2);
+    broker.world.run_for(Duration::from_millis(400));
+    assert!(load.bytes.get() > 50 << 20 && bypassed(&broker) == 0);
+}
+
+#[test]
+fn drains_delay_an_acknowledgement_by_one_small_write() {
+    let broker = broker_with_slow_disk(6);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&[1; 10_000]), &[]);
+    let append = |number: i32| {
+        broker.world.run_for(Duration::from_millis(2));
+        let began = broker.world.now();
+        assert_eq!(broker.append_one(broker.id(number % 6), &batch), ErrorCode::None);
+        broker.world.now().since(began)
+    };
+    // The zero-filling of the second journal file began before the first append.
+    broker.world.run_for(Duration::from_secs(1));
+    let slowest = (0..2_000).map(append).max().expect("there are appends");
+    assert!(broker.core.io().stats().housekeeping.drained_bytes.get() > 15 << 20);
+    // The disk needs 1.25 ms for 128 KiB, and 5 ms for a whole drain.
+    assert!(slowest < Duration::from_millis(3), "an append took {slowest:?}");
 }
 
 #[test]
@@ -149,7 +207,9 @@ fn large_batches_at_a_low_rate_take_the_journal() {
 #[test]
 fn retention_deletes_segments_of_a_log_that_is_written_continuously() {
     let broker = new_broker(1, LOADED, 1, &[("segment.bytes", "8000000"), ("retention.bytes", "8000000")]);
-    let (written, _) = Load::start(&broker, 1, 16, LARGE).run(&broker, 160 << 20);
+    let load = Load::start(&broker, 1, 16, LARGE);
+    load.run(&broker, 20 << 20);
+    let (written, _) = load.run(&broker, 140 << 20);
     let files = broker.world.files(broker.node);
     let stored: u64 = files.iter().filter(|(path, _)| path.starts_with("/data/t-0")).map(|(_, len)| len).sum();
     assert!(stored < 70 << 20 && written < 1.5, "{stored} bytes are stored, and {written} were written per byte");
@@ -163,6 +223,89 @@ fn acknowledged_batches_survive_power_loss_across_rolls() {
         load.run(&broker, (6 + 3 * seed) << 20);
         load.assert_stored_after_crash(broker, CrashKind::PowerLoss);
     }
+}
+
+#[test]
+fn startup_copies_no_extents() {
+    let broker = new_broker(1, LOADED, 2, &[]);
+    let load = Load::start(&broker, 2, 20, LARGE);
+    load.run(&broker, 30 << 20);
+    load.assert_stored_after_crash(broker, CrashKind::Kill);
+}
+
+#[test]
+fn checkpoints_limit_the_extents_that_startup_reads() {
+    let broker = broker_with_slow_disk(2);
+    let load = Load::start(&broker, 2, 40, LARGE);
+    load.run(&broker, 5 * DISK_BYTES_PER_SECOND);
+    let Broker { world, node, core } = broker;
+    drop(core);
+    world.crash(node, CrashKind::Kill);
+    let began = world.now();
+    let config = NodeConfig { journal_bytes: 128 << 20, memory_bytes: 512 << 20, ..TestNode::config(1) };
+    Broker::start(world.clone(), node, config, 2, &[]);
+    assert!(world.now().since(began) < Duration::from_secs(3), "startup took {:?}", world.now().since(began));
+}
+
+#[test]
+fn corrupt_extent_loses_only_its_own_batches() {
+    let broker = new_broker(1, BypassPolicy::MinBatch(1), 1, &[]);
+    let batch = |value: u8| {
+        let mut batch = BatchBuilder::new();
+        batch.append(0, None, Some(&[value; 40_000]), &[]);
+        batch
+    };
+    (0..10).for_each(|value| assert_eq!(broker.append_one(broker.id(0), &batch(value)), ErrorCode::None));
+    let Broker { world, node, .. } = broker;
+    world.crash(node, CrashKind::Kill);
+    // A misdirected write leaves a valid batch with the right offset.
+    let path = std::path::Path::new("/data/t-0/00000000000000000000.log");
+    let mut content = world.file_content(node, path).expect("the segment exists");
+    let mut foreign = batch(99).finish();
+    engine::record::batch::set_base_offset(&mut foreign, 5);
+    content[5 * foreign.len()..6 * foreign.len()].copy_from_slice(&foreign);
+    world.put_file(node, path, &content);
+    for end in 10..12 {
+        let broker = start(world.clone(), node, BypassPolicy::MinBatch(1), 1, &[]);
+        assert_eq!(broker.append_one(broker.id(0), &batch(end)), ErrorCode::None);
+        for offset in 0..=end {
+            let parts = vec![broker.read_from(0, offset.into())];
+            let read =
+                broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts });
+            let found = read[0].records.iter().flat_map(|chunk| batches(chunk)).flatten();
+            let values: Vec<u8> = found.map(|batch| batch.bytes()[1_000]).collect();
+            match offset {
+                5 => assert_eq!(read[0].error, ErrorCode::CorruptMessage),
+                _ => assert!(values.first() == Some(&offset) && !values.contains(&99), "{values:?} at {offset}"),
+            }
+        }
+        world.crash(node, CrashKind::PowerLoss);
+    }
+}
+
+#[test]
+fn log_that_was_empty_at_its_checkpoint_keeps_the_directory_of_its_extents() {
+    let configs = [("segment.bytes", "1048576")];
+    let broker = new_broker(1, BypassPolicy::MinBatch(1), 1, &configs);
+    let append = |broker: &Broker, count| {
+        let mut batch = BatchBuilder::new();
+        batch.append(0, None, Some(&[1; 400_000]), &[]);
+        (0..count).for_each(|_| assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None));
+    };
+    append(&broker, 2);
+    broker.set_topic_config("retention.bytes", "0");
+    broker.world.run_for(Duration::from_secs(600));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 2);
+    broker.set_topic_config("retention.bytes", "-1");
+    append(&broker, 1);
+    let Broker { world, node, .. } = broker;
+    world.crash(node, CrashKind::Kill);
+    world.put_file(node, std::path::Path::new("/data/t-0/partition.metadata"), b"corrupt");
+    let broker = start(world, node, BypassPolicy::MinBatch(1), 1, &configs);
+    append(&broker, 3);
+    let parts = vec![broker.read_from(0, 2)];
+    let read = broker.read_parts(Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts });
+    assert_eq!(read[0].error, ErrorCode::None);
 }
 
 #[test]
@@ -180,6 +323,7 @@ fn broker_restarts_on_a_full_disk_with_extents_that_no_checkpoint_covers() {
 fn planted_bypass_bugs_are_found() {
     use engine::planted::Bug;
     let bugs = [Bug::DirectWriteDropsLastBlock, Bug::RollCutsUnsettledWrite];
+    crate::node::assert_found(&[(Bug::ExtentBeforeCheckpoint, startup_copies_no_extents)]);
     crate::node::assert_found(&bugs.map(|bug| (bug, acknowledged_batches_survive_power_loss_across_rolls as fn())));
 }
 

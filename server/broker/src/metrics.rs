@@ -254,6 +254,8 @@ impl Renderer<'_> {
         self.counter("corelog_journal_written_bytes_total", help, |core| &core.journal.written_bytes);
         let help = "Bytes written directly to segments instead of to the journal, including padding.";
         self.counter("corelog_journal_bypassed_bytes_total", help, |core| &core.journal.bypassed_bytes);
+        let help = "Durable writes directly to segments instead of to the journal.";
+        self.counter("corelog_journal_bypass_writes_total", help, |core| &core.journal.bypass_writes);
         self.counter(
             "corelog_journal_commit_groups_total",
             "Commit groups (journal writes) flushed to disk.",
@@ -285,6 +287,8 @@ impl Renderer<'_> {
         self.counter("corelog_scrubbed_bytes_total", help, |core| &core.housekeeping.scrubbed_bytes);
         let help = "Offset ranges found corrupt on disk. The server log lists them.";
         self.gauge("corelog_corrupt_ranges", help, |core| &core.housekeeping.corrupt_ranges);
+        let help = "Flushes of segment files and their offset indexes, without the writes that bypass the journal.";
+        self.counter("corelog_segment_flushes_total", help, |core| &core.housekeeping.segment_flushes);
         self.counter("corelog_drains_total", "Writes of journaled records to segment files (drains).", |core| {
             &core.housekeeping.drains
         });

@@ -396,8 +396,7 @@ impl Broker {
         let (journal_bytes, memory_bytes) = self.sizes();
         let file_bytes = journal_bytes / JOURNAL_FILES as u64;
         let files = (memory_bytes / 4).div_ceil(file_bytes) + 2;
-        let for_bypass = if self.options.borrow().journal_bypass == BypassPolicy::Off { 0 } else { JOURNAL_FILES / 2 };
-        let reserve = (files.min(JOURNAL_FILES as u64) + for_bypass as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES;
+        let reserve = files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES;
         let files = self.world.files(self.broker);
         let data_dirs = self.data_dirs.borrow();
         let location = self.journal_location();

@@ -31,6 +31,8 @@ const SMALLEST_CLASS: usize = BLOCK.trailing_zeros() as usize;
 /// Many buffers are freed at once when cached batches are evicted or segment writes finish, and 64 MiB is enough for
 /// such a burst. Memory beyond the limit is returned to the OS, so using it again costs page faults.
 const POOL_BYTES: usize = 64 << 20;
+/// The number of requests for other sizes after which the free buffers of a size must leave a full pool.
+const IDLE_CLASS_REQUESTS: u64 = 64;
 
 /// Rounds `len` up to a multiple of the direct I/O block size.
 #[inline]
@@ -220,21 +222,35 @@ struct Pool {
     /// The fewest bytes that the buffer pool has held since the last [`trim_pool`] call. That much memory went unused
     /// the whole time, so the next call releases it.
     min_bytes: usize,
+    /// The number of buffers that have been asked for.
+    requests: u64,
+    /// For each class, the value of `requests` when it was last asked for.
+    last_request: [u64; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
 }
 
 impl Pool {
     /// Returns memory to the OS until the pool holds at most `bytes`.
     fn shrink_to(&mut self, bytes: usize) {
         for class in (0..self.free.len()).rev() {
-            while self.bytes > bytes {
-                let Some(memory) = self.free[class].pop() else { break };
-                let capacity = 1 << (class + SMALLEST_CLASS);
-                self.bytes -= capacity;
-                // SAFETY: pooled memory was taken for its class's capacity and has no other owner.
-                unsafe { allocator::release(memory, capacity) }
+            while self.bytes > bytes && !self.free[class].is_empty() {
+                self.release_one(class);
             }
         }
+    }
+
+    fn release_one(&mut self, class: usize) {
+        let memory = self.free[class].pop().expect("the class has a free buffer");
+        let capacity = 1 << (class + SMALLEST_CLASS);
+        self.bytes -= capacity;
         self.min_bytes = self.min_bytes.min(self.bytes);
+        // SAFETY: pooled memory was taken for its class's capacity and has no other owner.
+        unsafe { allocator::release(memory, capacity) }
+    }
+
+    /// Returns a class with free buffers that has not been asked for since long before `class` last was.
+    fn idler_class(&self, class: usize) -> Option<usize> {
+        let is_idler = |other: &usize| self.last_request[*other] + IDLE_CLASS_REQUESTS < self.last_request[class];
+        (0..self.free.len()).rev().filter(is_idler).find(|other| !self.free[*other].is_empty())
     }
 }
 
@@ -277,7 +293,7 @@ impl Drop for Pool {
 }
 
 thread_local! {
-    static POOL: RefCell<Pool> = const { RefCell::new(Pool { free: [const { Vec::new() }; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1], bytes: 0, max_bytes: POOL_BYTES, min_bytes: 0 }) };
+    static POOL: RefCell<Pool> = const { RefCell::new(Pool { free: [const { Vec::new() }; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1], bytes: 0, max_bytes: POOL_BYTES, min_bytes: 0, requests: 0, last_request: [0; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1] }) };
 }
 
 fn class_of(capacity: usize) -> Option<usize> {
@@ -288,6 +304,8 @@ fn class_of(capacity: usize) -> Option<usize> {
 fn take_pooled(capacity: usize) -> Option<Buffer> {
     let class = class_of(capacity)?;
     POOL.with_borrow_mut(|pool| {
+        pool.requests += 1;
+        pool.last_request[class] = pool.requests;
         let memory = pool.free[class].pop()?;
         pool.bytes -= capacity;
         pool.min_bytes = pool.min_bytes.min(pool.bytes);
@@ -301,6 +319,12 @@ fn return_to_pool(buffer: &mut Buffer) -> bool {
     let Some(class) = class_of(buffer.capacity) else { return false };
     let kept = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
+        // After the arenas have changed their block size, the old blocks would otherwise fill the pool.
+        while pool.bytes + buffer.capacity > pool.max_bytes
+            && let Some(idle) = pool.idler_class(class)
+        {
+            pool.release_one(idle);
+        }
         let fits = pool.bytes + buffer.capacity <= pool.max_bytes;
         if fits {
             pool.bytes += buffer.capacity;

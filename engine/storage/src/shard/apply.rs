@@ -107,7 +107,7 @@ impl Shard {
         let evict = |id| {
             self.check_single_node_tier(image, id);
             let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
-            log.into_iter().for_each(|log| self.housekeeper.apply_retention(&log, None));
+            log.into_iter().for_each(|log| self.store.apply_retention(&self.context, &log, None));
         };
         YieldBudget::new(&self.context.io).map(pointers, evict).await;
         Ok(())

@@ -306,7 +306,7 @@ impl Shard {
         let shares = Rc::new(Shares::new(&context, &fetcher, &router));
         let disk_quota = Rc::new(DiskQuota::new(&context, &store, &health, &housekeeper, max_disk_enforcer, &router));
         let adopter = Adopter::new(&context, &store);
-        let retention = Rc::new(RetentionEnforcer::new(&context, &housekeeper));
+        let retention = Rc::new(RetentionEnforcer::new(&context, &store, &housekeeper));
         let compactor = Rc::new(Compactor::new(&context, &store, &health, &housekeeper));
         let scrubber = Rc::new(Scrubber::new(&context, &store, &repairs));
         let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));

@@ -1,7 +1,7 @@
 //! The background services that manage the storage and memory of one CPU core's logs.
 //!
-//! - `housekeeping` writes records to their segment files after they have been stored in the journal (write-ahead
-//!   log). It also writes checkpoints.
+//! - `drainer` writes records to their segment files after they have been stored in the journal (write-ahead log).
+//! - `housekeeping` writes checkpoints, and drains the logs that cannot wait for the drainer.
 //! - `disk_errors` decides how to react to an I/O error, and [`hung_disks`] detects a disk that does not respond.
 //! - `disk_quota`, [`max_disk`] and `file_scan` limit the disk space that producers may fill.
 
@@ -10,6 +10,7 @@ pub mod data_dirs;
 pub(super) mod dirty_logs;
 pub(super) mod disk_errors;
 pub(super) mod disk_quota;
+pub(super) mod drainer;
 mod file_scan;
 pub(crate) mod housekeeping;
 pub mod hung_disks;
@@ -25,6 +26,8 @@ use std::sync::Arc;
 use super::context::ShardContext;
 use crate::io::local::Notify;
 use crate::limits::SegmentDescriptors;
+use crate::log::maintenance::retention;
+use crate::log::partition::SharedLog;
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::cache::ProducerMemory;
@@ -59,6 +62,8 @@ pub(crate) struct LogStore {
     /// Wakes waiting tasks after records have been drained. Draining writes records that were stored only in the
     /// journal (write-ahead log) to their segment files.
     pub(super) drained: Notify,
+    /// Notified when housekeeping may have records to write to segments, or a checkpoint to write.
+    pub(super) housekeeping_due: Notify,
 }
 
 impl LogStore {
@@ -83,6 +88,27 @@ impl LogStore {
             dirty_logs: DirtyLogs::default(),
             log_start_advanced: Notify::default(),
             drained,
+            housekeeping_due: Notify::default(),
+        }
+    }
+
+    /// Advances a log's start offset as its retention settings require. If `now_ms` is `None`, only size-based
+    /// retention applies.
+    ///
+    /// The new offset must be recorded in the journal (write-ahead log). If the journal is full, the change is left to
+    /// a later call.
+    pub(super) fn apply_retention(&self, context: &ShardContext, log: &SharedLog, now_ms: Option<i64>) {
+        let mut state = log.borrow_mut();
+        if state.is_deleted() {
+            return;
+        }
+        let start = retention::next_local_start(&mut state, now_ms).filter(|_| context.accepts_log_starts());
+        if let Some(start) = start {
+            tracing::debug!(partition = %state.name, start, "retention advanced the log start offset");
+            state.advance_start(&context.journal, start);
+        }
+        if state.needs_checkpoint() {
+            self.dirty_logs.mark_dirty(log, &mut state);
         }
     }
 }

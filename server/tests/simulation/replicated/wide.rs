@@ -1,12 +1,15 @@
-//! Scenarios in which one fault affects many partitions: a failover, or a disk that hangs.
+//! Scenarios in which many partitions are affected together: a failover, or a disk that hangs or is saturated.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::io::{Class, Io};
 use engine::limits::DELETION_STEP_BYTES;
+use engine::node::BypassPolicy;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::create_topics::{
     CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest, CreateTopicsResponse,
@@ -219,4 +222,50 @@ fn shard_whose_journal_fills_behind_a_hung_disk_gives_up_all_partitions() {
     assert_eq!(wide.in_sync_on(2), 0);
     wide.assert_writable(0..8);
     wide.assert_stable_until_recovery();
+}
+
+#[test]
+fn followers_with_saturated_disks_write_each_byte_once() {
+    const PARTITIONS: usize = 8;
+    let wide = Wide::start(1, 1, 1, |cluster| {
+        for broker in cluster.brokers() {
+            let journal_bypass = BypassPolicy::AUTO;
+            let options = BrokerOptions { journal_bytes: 32 << 20, memory_bytes: 1 << 30, ..broker.options() };
+            broker.set_options(BrokerOptions {
+                journal_bypass,
+                journal_grows: false,
+                segment_descriptors: None,
+                ..options
+            });
+            cluster.world.limit_disk_bandwidth(broker.broker, 20 << 20);
+        }
+    });
+    wide.create(&[&[1, 2, 3][..]; PARTITIONS]);
+    wide.assert_writable(0..PARTITIONS);
+    let world = &wide.0.world;
+    let acknowledged = Rc::new(Cell::new(0));
+    for number in 0..10 * PARTITIONS {
+        let io = world.io(wide.0.clients, 0);
+        let address = wide.0.brokers()[0].address;
+        let acknowledged = acknowledged.clone();
+        io.clone().spawn(Class::Foreground, async move {
+            let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
+            let request = produce_request(&io, number % PARTITIONS, 350);
+            let bytes = request.topic_data[0].partition_data[0].records.as_ref().map_or(0, |records| records.len());
+            while let Ok(reply) = connection.request(&request, 11).await {
+                let code = reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code;
+                assert_eq!(error(code), ErrorCode::None);
+                acknowledged.update(|total| total + bytes);
+            }
+        });
+    }
+    let written = || wide.0.brokers().iter().map(|broker| world.written_bytes(broker.broker)).collect::<Vec<_>>();
+    world.run_for(ms(3_000));
+    let bytes_before = acknowledged.get();
+    let written_before = written();
+    world.run_for(ms(3_000));
+    let bytes = (acknowledged.get() - bytes_before) as f64;
+    let per_byte: Vec<f64> =
+        written().iter().zip(written_before).map(|(now, before)| (now - before) as f64 / bytes).collect();
+    assert!(per_byte.iter().all(|written| *written <= 1.15), "bytes written per byte, by broker: {per_byte:?}");
 }

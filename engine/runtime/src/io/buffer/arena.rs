@@ -1,14 +1,18 @@
 //! A core's arena: large blocks of memory from which the buffers for disk writes are cut.
 //!
-//! The size of a write is unknown while batches are still being added to it. A writer therefore takes all the rest of a
-//! block as a [`Region`], appends in place, and returns the unused part when it freezes the region. The frozen bytes are
+//! The size of a write is unknown while batches are still being added to it. A writer therefore takes a generous part of
+//! a block as a [`Region`], appends in place, and returns the unused part when it freezes the region. The frozen bytes are
 //! written to disk, cached and sent to consumers without another copy. A block returns to the buffer pool when its last
-//! reference is dropped. All blocks of an arena normally have the same size, so any free block can serve any writer.
+//! reference is dropped. The blocks of an arena normally have the same size, so any free block can serve any writer.
 //!
-//! Invariants: at most one region of a block exists at a time, and it lies after all frozen bytes of that block. Bytes
-//! that have been shared never change.
+//! The first write to a huge page makes the kernel clear all of it, which takes milliseconds in a virtual machine. At low
+//! write rates, where huge pages save little, new blocks are therefore just too small to get one.
+//!
+//! Invariants: the regions, the frozen bytes and the unused ranges of a block never overlap. Bytes that have been shared
+//! never change.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -20,7 +24,11 @@ use crate::memory::{MemoryBudget, Permit};
 
 /// The size of a block is at most the core's memory divided by this number.
 const MIN_BLOCKS_PER_CORE: u64 = 128;
-/// Maximum number of partly used blocks that an arena remembers. The oldest is forgotten first.
+/// The write rate in bytes per second from which new blocks are huge pages. They remain so down to half of it.
+const MIN_HUGE_PAGE_RATE: u64 = 64 << 20;
+/// The size of new blocks below that rate.
+const SMALL_BLOCK_BYTES: usize = 1 << (LARGEST_POOLED_CLASS - 1);
+/// Maximum number of unused ranges that an arena remembers. The oldest is forgotten first.
 const MAX_PARTLY_USED: usize = 32;
 
 /// Identifies a block for memory accounting, without keeping it alive.
@@ -64,13 +72,44 @@ pub struct Arena(Rc<Inner>);
 
 struct Inner {
     block_bytes: usize,
+    /// True while new blocks have at most [`SMALL_BLOCK_BYTES`].
+    is_slow: Cell<bool>,
     next_number: Cell<u64>,
-    /// Blocks without a region, oldest first, each with its unused range. The references are weak, so an idle arena
-    /// holds no memory.
+    /// The unused ranges of blocks, oldest first. The references are weak, so an idle arena holds no memory.
     partly_used: RefCell<Vec<(Weak<Block>, Range<usize>)>>,
     budget: RefCell<Option<MemoryBudget>>,
     /// The oversized blocks that no checkpoint covers yet. Recovery would load their batches, so they keep their permits.
     oversized: RefCell<Vec<Arc<Block>>>,
+    /// The number of [`BlockPin`]s of each block that has any.
+    pins: RefCell<BTreeMap<BlockId, usize>>,
+    /// The total size of the blocks in `pins`.
+    pinned_bytes: Cell<usize>,
+}
+
+/// Counts a block towards [`Arena::pinned_bytes`] until it is dropped.
+pub struct BlockPin {
+    arena: Arena,
+    block: BlockId,
+}
+
+impl BlockPin {
+    /// Returns the pinned block.
+    #[inline]
+    pub fn block_id(&self) -> BlockId {
+        self.block
+    }
+}
+
+impl Drop for BlockPin {
+    fn drop(&mut self) {
+        let mut pins = self.arena.0.pins.borrow_mut();
+        let count = pins.get_mut(&self.block).expect("a pinned block must be counted");
+        *count -= 1;
+        if *count == 0 {
+            pins.remove(&self.block);
+            self.arena.0.pinned_bytes.update(|bytes| bytes - self.block.bytes);
+        }
+    }
 }
 
 impl Arena {
@@ -80,10 +119,13 @@ impl Arena {
             1 << (memory_bytes / MIN_BLOCKS_PER_CORE).clamp(BLOCK as u64, 1 << LARGEST_POOLED_CLASS).ilog2();
         Arena(Rc::new(Inner {
             block_bytes,
+            is_slow: Cell::new(false),
             next_number: Cell::new(0),
             partly_used: RefCell::default(),
             budget: RefCell::default(),
             oversized: RefCell::default(),
+            pins: RefCell::default(),
+            pinned_bytes: Cell::default(),
         }))
     }
 
@@ -108,10 +150,51 @@ impl Arena {
         self.0.oversized.borrow_mut().retain(|block| !numbers.contains(&block.number));
     }
 
-    /// Returns the size of an ordinary block in bytes.
+    /// Chooses the size of new blocks for a core that writes `bytes_per_second`.
+    #[inline]
+    pub fn set_write_rate(&self, bytes_per_second: u64) {
+        let threshold = if self.0.is_slow.get() { MIN_HUGE_PAGE_RATE } else { MIN_HUGE_PAGE_RATE / 2 };
+        self.0.is_slow.set(bytes_per_second < threshold);
+    }
+
+    /// Returns the largest size of an ordinary block in bytes.
     #[inline]
     pub fn block_bytes(&self) -> usize {
         self.0.block_bytes
+    }
+
+    /// Returns the total size of the blocks that have a [`BlockPin`]. A small region keeps its whole block allocated.
+    #[inline]
+    pub fn pinned_bytes(&self) -> usize {
+        self.0.pinned_bytes.get()
+    }
+
+    /// Like [`Arena::take`] for `min_bytes`, but leaves the part of the block beyond `max_bytes` to other regions.
+    pub fn take_at_most(&self, min_bytes: usize, max_bytes: usize) -> Region {
+        let mut region = self.take(min_bytes);
+        let end = region.end.min(region.start + round_up(max_bytes.max(min_bytes)));
+        self.give_back(&region.block, end..region.end);
+        region.end = end;
+        region
+    }
+
+    /// Lets later regions use `unused`, a range of `block`.
+    fn give_back(&self, block: &Arc<Block>, mut unused: Range<usize>) {
+        // The rest of an oversized block is not reused, because a small write could keep all of that block alive.
+        if unused.is_empty() || block.buffer.capacity > self.block_bytes() {
+            return;
+        }
+        let mut partly_used = self.0.partly_used.borrow_mut();
+        let follows = |(other, range): &(Weak<Block>, Range<usize>)| {
+            other.as_ptr() == Arc::as_ptr(block) && range.start == unused.end
+        };
+        if let Some(at) = partly_used.iter().position(follows) {
+            unused.end = partly_used.remove(at).1.end;
+        }
+        if partly_used.len() == MAX_PARTLY_USED {
+            partly_used.remove(0);
+        }
+        partly_used.push((Arc::downgrade(block), unused));
     }
 
     /// Returns an empty region that can hold at least `bytes`. If that exceeds an ordinary block, the region gets a
@@ -121,11 +204,19 @@ impl Arena {
         while let Some(at) = partly_used.iter().position(|(_, unused)| unused.len() >= bytes) {
             let (block, unused) = partly_used.remove(at);
             if let Some(block) = block.upgrade() {
-                return Region { arena: self.clone(), block, start: unused.start, len: 0, shared: None };
+                return Region {
+                    arena: self.clone(),
+                    block,
+                    start: unused.start,
+                    end: unused.end,
+                    len: 0,
+                    shared: None,
+                };
             }
         }
         let number = self.0.next_number.replace(self.0.next_number.get() + 1);
-        let buffer = Buffer::with_capacity(bytes.max(self.0.block_bytes));
+        let max_bytes = if self.0.is_slow.get() { SMALL_BLOCK_BYTES } else { usize::MAX };
+        let buffer = Buffer::with_capacity(bytes.max(self.0.block_bytes.min(max_bytes)));
         let budget = self.0.budget.borrow();
         let permit = budget.as_ref().filter(|budget| buffer.capacity > budget.oversized_bytes()).map(|budget| {
             let permit = budget.allowance().force(buffer.capacity);
@@ -137,15 +228,17 @@ impl Arena {
         if block.permit.is_some() {
             self.0.oversized.borrow_mut().push(block.clone());
         }
-        Region { arena: self.clone(), block, start: 0, len: 0, shared: None }
+        let end = block.buffer.capacity;
+        Region { arena: self.clone(), block, start: 0, end, len: 0, shared: None }
     }
 }
 
-/// The writable rest of a block. It starts at an address that is aligned for direct I/O.
+/// A writable part of a block. It starts at an address that is aligned for direct I/O.
 pub struct Region {
     arena: Arena,
     block: Arc<Block>,
     start: usize,
+    end: usize,
     len: usize,
     /// The smallest range of the region that covers all bytes given out by [`Region::share`].
     shared: Option<Range<usize>>,
@@ -158,10 +251,22 @@ impl Region {
         BlockId { number: self.block.number, bytes: self.block.buffer.capacity }
     }
 
+    /// Counts the region's block as pinned for as long as the result exists.
+    pub fn pin(&self) -> BlockPin {
+        let block = self.block_id();
+        let mut pins = self.arena.0.pins.borrow_mut();
+        let count = pins.entry(block).or_default();
+        if *count == 0 {
+            self.arena.0.pinned_bytes.update(|bytes| bytes + block.bytes);
+        }
+        *count += 1;
+        BlockPin { arena: self.arena.clone(), block }
+    }
+
     /// Returns how many more bytes fit.
     #[inline]
     pub fn remaining(&self) -> usize {
-        self.block.buffer.capacity - self.start - self.len
+        self.end - self.start - self.len
     }
 
     /// Extends the region by `len` bytes and returns them. They may hold stale data.
@@ -206,18 +311,11 @@ impl Region {
     }
 
     /// Pads the region with zeros to a multiple of the direct I/O block size and returns its contents. The rest of the
-    /// block goes back to the arena.
+    /// region goes back to the arena.
     pub fn freeze(mut self) -> Bytes {
         self.grow(round_up(self.len) - self.len).fill(0);
         let used = self.in_block(0..self.len);
-        // The rest of an oversized block is not reused, because a small write could keep all of that block alive.
-        if self.remaining() > 0 && self.block.buffer.capacity == self.arena.block_bytes() {
-            let mut partly_used = self.arena.0.partly_used.borrow_mut();
-            if partly_used.len() == MAX_PARTLY_USED {
-                partly_used.remove(0);
-            }
-            partly_used.push((Arc::downgrade(&self.block), used.end..self.block.buffer.capacity));
-        }
+        self.arena.give_back(&self.block, used.end..self.end);
         Bytes::from_owner(Slice(self.block, used))
     }
 
@@ -246,7 +344,7 @@ mod tests {
         let arena = Arena::new(1 << 30);
         let mut first = arena.take(1);
         first.append(&[1; 5000]);
-        assert_ne!(arena.take(1).block_id(), first.block_id(), "a block has one region at a time");
+        assert_ne!(arena.take(1).block_id(), first.block_id(), "the first region has all of its block");
         let (id, first) = (first.block_id(), first.freeze());
         let mut second = arena.take(1);
         second.append(&[2; 10]);
@@ -254,6 +352,35 @@ mod tests {
         assert_eq!(first, [vec![1; 5000], vec![0; 2 * BLOCK - 5000]].concat());
         drop((first, second.freeze()));
         assert_ne!(arena.take(1).block_id(), id, "the arena does not keep a block alive");
+    }
+
+    #[test]
+    fn bounded_regions_share_a_block_which_is_pinned_once() {
+        let arena = Arena::new(1 << 30);
+        let mut regions = [(); 3].map(|()| arena.take_at_most(1, 2 * BLOCK));
+        let pins = regions.each_ref().map(Region::pin);
+        assert_eq!(arena.pinned_bytes(), arena.block_bytes());
+        for (number, region) in regions.iter_mut().enumerate() {
+            assert_eq!(region.remaining(), 2 * BLOCK);
+            region.append(&vec![number as u8; BLOCK * (2 - number / 2)]);
+        }
+        let frozen = regions.map(Region::freeze);
+        let mut rest = arena.take(arena.block_bytes() - 5 * BLOCK);
+        assert_eq!(rest.block_id(), pins[0].block_id(), "the unused part of the last region joins the block's rest");
+        rest.grow(rest.remaining()).fill(9);
+        assert!(frozen.iter().enumerate().all(|(number, bytes)| bytes.iter().all(|byte| *byte == number as u8)));
+        drop(pins);
+        assert_eq!(arena.pinned_bytes(), 0);
+    }
+
+    #[test]
+    fn blocks_are_huge_pages_only_at_high_rates() {
+        let arena = Arena::new(1 << 30);
+        let sizes = [10, 40, 70, 40, 10].map(|mib| {
+            arena.set_write_rate(mib << 20);
+            arena.take(1).block_id().bytes >> 20
+        });
+        assert_eq!(sizes, [1, 1, 2, 2, 1]);
     }
 
     #[test]

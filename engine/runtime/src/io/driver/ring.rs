@@ -26,8 +26,9 @@ const TIMER: u64 = u64::MAX - 1;
 /// network operations could use up all entries, leaving no way to cancel them.
 const RESERVED_CONTROL_ENTRIES: usize = 64;
 /// Maximum number of kernel worker threads per io_uring: first for work that takes bounded time (file I/O), then for
-/// work that may wait indefinitely (sockets).
-const MAX_KERNEL_WORKERS: [u32; 2] = [8, 16];
+/// work that may wait indefinitely (sockets). A flush occupies a worker until it ends, and a journal write may need one,
+/// so there are more workers than concurrent flushes.
+const MAX_KERNEL_WORKERS: [u32; 2] = [crate::limits::MAX_CONCURRENT_FLUSHES as u32 + 8, 16];
 
 /// One thread's io_uring instance.
 pub(super) struct Ring {

@@ -101,6 +101,12 @@ pub(super) struct Disk {
     sweep_at: usize,
     /// How long the removal of a file takes for each byte, in nanoseconds.
     pub(super) removal_ns: u64,
+    /// The rate at which the disk reads and writes, one operation after the other, in bytes per second; 0 for no limit.
+    pub(super) bytes_per_second: u64,
+    /// When a disk with that limit will have transferred the bytes of all submitted operations.
+    idle_at: Instant,
+    /// The total size of all writes so far.
+    pub(super) written_bytes: u64,
     /// The time until which the simulated disk is stalled. Newly submitted operations do not complete before then.
     pub(super) hangs_until: Instant,
     /// The mount point of the only filesystem that stalls, or `None` if all do.
@@ -135,6 +141,9 @@ impl Disk {
             filesystems: vec![Filesystem { capacity: 1 << 40, used: 0 }],
             sweep_at: SWEEP_SLACK,
             removal_ns: 0,
+            bytes_per_second: 0,
+            idle_at: Instant::default(),
+            written_bytes: 0,
             hangs_until: Instant::default(),
             hung_mount: None,
             operations: 0,
@@ -156,6 +165,15 @@ impl Disk {
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
+    }
+
+    /// Queues the transfer of `bytes` at `now`, and returns the nanoseconds until it ends.
+    pub(super) fn transfer_time(&mut self, now: Instant, bytes: usize) -> u64 {
+        let Some(own) = (bytes as u64 * 1_000_000_000).checked_div(self.bytes_per_second).filter(|own| *own > 0) else {
+            return 0;
+        };
+        self.idle_at = Instant(self.idle_at.max(now).0 + own);
+        self.idle_at.0 - now.0
     }
 
     /// Returns the extra time that removing the file takes, in nanoseconds.

@@ -286,7 +286,7 @@ enum FaultOutcome {
 
 impl Sim {
     fn submit(&self, node: usize, on: Target) {
-        let (id, removal_ns, hang_ns) = {
+        let (id, extra_ns) = {
             let mut operations = self.operations.borrow_mut();
             let id = self.next_operation.replace(self.next_operation.get() + 1);
             let removal_ns = match &on {
@@ -297,16 +297,24 @@ impl Sim {
             };
             let size = match &on {
                 Target::File(_, FileAction::Read { buffer, .. }) => buffer.len(),
-                Target::File(_, FileAction::Write { bytes, .. }) => bytes.len(),
+                Target::File(_, FileAction::Write { bytes, .. }) => {
+                    self.disks.borrow_mut()[node].written_bytes += bytes.len() as u64;
+                    bytes.len()
+                }
                 _ => 0,
             };
             self.trace_event(8, id, size as u64);
             let planned = self.disks.borrow_mut()[node].count_operation();
             let hang_ns = on.hang_ns(&self.disks.borrow()[node], self.now());
             operations.insert(id, DiskOperation { node, on, planned });
-            (id, removal_ns, hang_ns)
+            (
+                id,
+                removal_ns
+                    + hang_ns
+                    + self.disks.borrow_mut()[node].transfer_time(crate::io::Instant(self.now()), size),
+            )
         };
-        let delay = self.disk_delay(node) + removal_ns + hang_ns;
+        let delay = self.disk_delay(node) + extra_ns;
         self.schedule(delay, Event::Disk(id));
     }
 

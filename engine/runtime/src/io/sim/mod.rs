@@ -182,6 +182,16 @@ impl World {
         self.0.disks.borrow_mut()[node.0].set_capacity(bytes);
     }
 
+    /// Limits the reads and writes of the node's disks together to `bytes_per_second`. They share one queue.
+    pub fn limit_disk_bandwidth(&self, node: NodeId, bytes_per_second: u64) {
+        self.0.disks.borrow_mut()[node.0].bytes_per_second = bytes_per_second;
+    }
+
+    /// Returns the total size of all writes to the node's disks so far.
+    pub fn written_bytes(&self, node: NodeId) -> u64 {
+        self.0.disks.borrow()[node.0].written_bytes
+    }
+
     /// Resizes each of the node's disks so that only `spare` bytes are free.
     pub fn fill_disk(&self, node: NodeId, spare: u64) {
         self.0.disks.borrow_mut()[node.0].fill(None, spare);

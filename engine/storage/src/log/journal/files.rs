@@ -24,7 +24,12 @@ use super::commit_group::FILE_GROUPS_START;
 use super::{Journal, JournalState, file_name, lock};
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, max_ordinary_batch_bytes};
+use crate::limits::{
+    DELETION_STEP_BYTES, JOURNAL_FILE_STEP, JOURNAL_FILES, SEGMENT_WRITE_BYTES, max_ordinary_batch_bytes,
+};
+
+/// The shortest pause between two steps that free the space of a surplus file.
+const MIN_DELETION_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why batches are appended to the journal: they are new, or they are being copied out of an old journal file so that
 /// it can be reused. The purpose matters because some free files are reserved for copies.
@@ -185,7 +190,7 @@ impl Journal {
         let kept = if bytes == 0 { 0 } else { files + 1 };
         if std::mem::replace(&mut self.state.borrow_mut().files.reserved_for_copies, kept) != kept {
             self.truncate_surplus_files();
-            self.work_notify.notify();
+            self.notify_files_changed();
         }
     }
 
@@ -204,9 +209,10 @@ impl Journal {
     fn truncate_smallest_files(&self, files: &mut FilePool, count: usize) {
         let count = count.min(files.free.len().saturating_sub(1));
         files.count -= count;
-        for SizedFile { file, .. } in files.free.drain(..count) {
+        for SizedFile { file, bytes } in files.free.drain(..count) {
+            let journal = self.clone();
             self.io.spawn(Class::Background, async move {
-                if let Err(error) = file.truncate(0).await {
+                if let Err(error) = journal.empty_file(&file, bytes).await {
                     tracing::warn!(
                         "cannot truncate a journal (write-ahead log) file that is no longer needed ({error}); the \
                          file keeps using disk space"
@@ -214,6 +220,18 @@ impl Journal {
                 }
             });
         }
+    }
+
+    /// Truncates `file` from `bytes` to zero length. Freeing much space at once can stall the durable writes of the
+    /// device, so this works in steps with pauses, unless the disk is full.
+    async fn empty_file(&self, file: &File, mut bytes: u64) -> io::Result<()> {
+        while bytes > DELETION_STEP_BYTES && self.state.borrow().files.create_error.is_none() {
+            bytes -= DELETION_STEP_BYTES;
+            let began = self.io.now();
+            file.truncate_without_blocking(&self.io, bytes).await?;
+            self.io.sleep((3 * self.io.now().since(began)).max(MIN_DELETION_PAUSE)).await;
+        }
+        file.truncate(0).await
     }
 
     /// Requests larger files, or a dedicated file, if an entry of `len` bytes is too large for the present ones.
@@ -233,7 +251,7 @@ impl Journal {
         let known = self.state.borrow().files.wanted[purpose as usize];
         if wanted > known {
             self.state.borrow_mut().files.wanted[purpose as usize] = wanted;
-            self.work_notify.notify();
+            self.notify_files_changed();
         }
     }
 
@@ -280,7 +298,7 @@ impl Journal {
         }
         drop(state);
         self.truncate_surplus_files();
-        self.work_notify.notify();
+        self.notify_files_changed();
     }
 
     /// Returns the bytes by which the journal may still grow before it reaches its file limit. Files dedicated to a
@@ -299,6 +317,7 @@ impl Journal {
     /// allowed to use more.
     pub fn enforce_file_limit(&self) {
         self.state.borrow_mut().files.unbounded = false;
+        self.files_notify.notify();
     }
 
     /// Gives this journal existing files to reuse. They come from an earlier run, or from the journal of a core that no
@@ -312,7 +331,7 @@ impl Journal {
         let bytes = state.growth.file_bytes();
         files.into_iter().for_each(|file| state.files.insert_free(SizedFile { file, bytes }));
         drop(state);
-        self.work_notify.notify();
+        self.notify_files_changed();
     }
 
     /// Logs a failure to create a file only if `should_warn` returns true. On a full disk, all journals fail together.
@@ -324,13 +343,13 @@ impl Journal {
     /// oversized batches on request.
     pub(super) async fn keep_files_ready(&self) {
         loop {
-            let created = match self.work_notify.wait_until(|| self.missing_file()).await {
+            let created = match self.files_notify.wait_until(|| self.missing_file()).await {
                 NeededFile::Ordinary => self.prepare_file().await,
                 NeededFile::Large(bytes) => self.prepare_large_file(bytes).await,
             };
             self.state.borrow_mut().files.create_error =
                 created.as_ref().err().map(|error| (error.kind(), error.to_string()));
-            self.work_notify.notify();
+            self.notify_files_changed();
             if let Err(error) = created {
                 // Not fatal: appends wait for files to be released, and creation is retried.
                 if (self.state.borrow().files.should_warn)() {
@@ -430,14 +449,29 @@ impl Journal {
         Ok(file)
     }
 
+    /// Returns how urgently the journal needs the file that is being created, from 0 to 1. Without a spare file, that
+    /// reaches 1 when the current file is half full.
+    fn fill_urgency(&self) -> f64 {
+        let state = self.state.borrow();
+        let files = &state.files;
+        let is_awaited = files.large_waiting != [0; 2] || files.reserved_for_copies > 0 || state.growth.is_for_batch();
+        match state.current.as_ref().filter(|_| !files.unbounded && !is_awaited) {
+            None => 1.0,
+            Some(_) if !files.free.is_empty() => 0.25,
+            Some(current) => 2.0 * current.position as f64 / current.end as f64,
+        }
+    }
+
     /// Allocates and zero-fills the byte range `from..to`, then flushes the file.
     async fn fill(&self, file: &File, from: u64, to: u64) -> io::Result<()> {
         file.allocate(from, to - from).await?;
-        let zeros = Buffer::zeroed(1 << 20).freeze();
+        let zeros = Buffer::zeroed(SEGMENT_WRITE_BYTES).freeze();
         let mut position = from;
         while position < to {
-            let len = zeros.len().min((to - position) as usize);
+            let len = self.device().pace(&self.io, &|| self.fill_urgency()).await.min((to - position) as usize);
+            let began = self.io.now();
             file.write_at(position, zeros.slice(..len)).await?;
+            self.device().on_background_write(self.io.now().since(began), len);
             position += len as u64;
         }
         file.sync().await
@@ -457,7 +491,7 @@ impl LargeWaiter {
 impl Drop for LargeWaiter {
     fn drop(&mut self) {
         self.0.state.borrow_mut().files.large_waiting[self.1 as usize] -= 1;
-        self.0.work_notify.notify();
+        self.0.notify_files_changed();
     }
 }
 

@@ -17,7 +17,7 @@ use crate::limits::{JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, max_ordinary_batc
 
 /// A journal requests larger files if its write rate fills a file in less than this time. A checkpoint is due after
 /// every second file, so small files would cause frequent checkpoints.
-const MIN_FILL_TIME: Duration = Duration::from_secs(10);
+const MIN_FILL_TIME: Duration = Duration::from_secs(1);
 /// The factor by which files grow under load in one step. Appends may have to wait while the first larger file is
 /// zero-filled, so the factor is moderate.
 const GROWTH_FACTOR: u64 = 4;
@@ -55,21 +55,12 @@ pub(super) struct Growth {
     is_denied: bool,
     /// When the journal began to write its current file.
     file_started: Instant,
-    /// Bytes that have bypassed the journal since `file_started`.
-    bypassed: u64,
 }
 
 impl Growth {
     pub(super) fn new(file_bytes: u64, max_file_bytes: u64, now: Instant) -> Growth {
         assert!(file_bytes <= max_file_bytes, "a journal must not start above its maximum size");
-        Growth {
-            file_bytes,
-            max_file_bytes,
-            request: GrowthRequest::default(),
-            is_denied: false,
-            file_started: now,
-            bypassed: 0,
-        }
+        Growth { file_bytes, max_file_bytes, request: GrowthRequest::default(), is_denied: false, file_started: now }
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -81,18 +72,14 @@ impl Growth {
         len <= max_ordinary_batch_bytes(self.file_bytes)
     }
 
-    /// Counts `bytes` that bypassed the journal as load. The journal's size also limits those bytes per checkpoint.
-    pub(super) fn on_bypassed(&mut self, bytes: u64, now: Instant) {
-        self.bypassed += bytes;
-        if self.bypassed >= self.file_bytes {
-            self.on_file_filled(self.bypassed, now);
-        }
+    /// Returns true if a batch has needed files of the current size. Such a batch may be waiting for the first of them.
+    pub(super) fn is_for_batch(&self) -> bool {
+        self.request.for_batch >= self.file_bytes
     }
 
     /// Records that the journal moves on to another file after writing `written` bytes to the current one.
     pub(super) fn on_file_filled(&mut self, written: u64, now: Instant) {
         let elapsed = now.since(std::mem::replace(&mut self.file_started, now));
-        self.bypassed = 0;
         // A file from before the last growth step says little about the current size.
         let is_representative = written >= self.file_bytes / 2;
         if is_representative && elapsed < MIN_FILL_TIME {
@@ -135,7 +122,7 @@ impl Journal {
             (growth.file_bytes, growth.is_denied) = (file_bytes, false);
         }
         tracing::debug!(dir = %self.config.dir.display(), file_bytes, "the journal switches to larger files");
-        self.work_notify.notify();
+        self.notify_files_changed();
     }
 
     /// Drops the pending request for larger files. Batches that are waiting for them get dedicated files instead.
@@ -143,6 +130,6 @@ impl Journal {
         let mut state = self.state.borrow_mut();
         (state.growth.request, state.growth.is_denied) = (GrowthRequest::default(), true);
         drop(state);
-        self.work_notify.notify();
+        self.notify_files_changed();
     }
 }

@@ -14,6 +14,7 @@
 //! new file exists. Recovery can thereby detect that the newest file is missing.
 
 pub mod commit_group;
+pub mod device;
 mod files;
 pub mod growth;
 mod load;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use device::{Device, DurableWrite};
 use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
 use growth::Growth;
 use load::WriteLoad;
@@ -83,7 +85,7 @@ impl DiskFailure {
 }
 
 /// The location and file size of a journal.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct JournalConfig {
     /// The directory of the journal's files. It must already exist.
     pub dir: PathBuf,
@@ -95,6 +97,8 @@ pub struct JournalConfig {
     pub memory_bytes: u64,
     /// The minimum time from one write to the next write of a small commit group. Zero for no limit.
     pub min_write_interval: Duration,
+    /// The device that holds `dir`.
+    pub device: Device,
 }
 
 impl JournalConfig {
@@ -106,6 +110,7 @@ impl JournalConfig {
             max_file_bytes: file_bytes,
             memory_bytes: u64::MAX,
             min_write_interval: Duration::ZERO,
+            device: Device::default(),
         }
     }
 }
@@ -159,6 +164,20 @@ struct FileSwitch {
     header: FileHeader,
     /// The previous file and its header; `None` for the first file since startup.
     previous: Option<(File, FileHeader)>,
+    ticket: u64,
+}
+
+/// The queue of a task that writes one commit group at a time. Lasting tasks save an allocation for each group.
+#[derive(Default)]
+struct WriteLane {
+    queued: RefCell<VecDeque<GroupWrite>>,
+    notify: Notify,
+}
+
+struct GroupWrite {
+    file: File,
+    position: u64,
+    bytes: Bytes,
     ticket: u64,
 }
 
@@ -222,6 +241,10 @@ pub struct Journal {
     /// Wakes the journal's writer task when there may be entries to write. Also wakes tasks waiting to append when
     /// space may have become available.
     work_notify: Notify,
+    /// Wakes the task that creates files, when one may be missing.
+    files_notify: Notify,
+    /// The writes of commit groups. Group `ticket` goes to the lane with that index, modulo their number.
+    lanes: Rc<[WriteLane; GROUPS_IN_FLIGHT]>,
     failure: DiskFailure,
 }
 
@@ -267,6 +290,8 @@ impl Journal {
             state: Rc::new(RefCell::new(state)),
             durable_notify: Notify::default(),
             work_notify: Notify::default(),
+            files_notify: Notify::default(),
+            lanes: Rc::default(),
             failure,
         }
     }
@@ -274,9 +299,9 @@ impl Journal {
     /// Opens the journal for appends, after recovery.
     ///
     /// First durably writes a file header that identifies the last recovered write. This invalidates anything that
-    /// follows that write in older files. Then spawns three tasks:
+    /// follows that write in older files. Then spawns these tasks:
     ///
-    /// - One writes appended entries to disk.
+    /// - One closes commit groups, and one for each group in flight writes them to disk.
     /// - One creates journal files in advance.
     /// - One adds an empty write when the journal goes idle, so that recovery can tell that the previous write
     ///   completed.
@@ -288,6 +313,10 @@ impl Journal {
             let FileSwitch { file, header, ticket, .. } = self.switch_file();
             file.write_durable_retrying(&self.io, 0, header.encode()).await?;
             self.complete(ticket);
+            for lane in 0..GROUPS_IN_FLIGHT {
+                let journal = self.clone();
+                self.io.spawn(Class::Foreground, async move { journal.run_lane(lane).await });
+            }
             let journal = self.clone();
             self.io.spawn(Class::Foreground, async move { journal.write_groups().await });
             let journal = self.clone();
@@ -427,9 +456,9 @@ impl Journal {
         &self.arena
     }
 
-    /// Returns the recent average number of durable writes that this core had in flight, in hundredths.
-    pub(crate) fn load_percent(&self) -> u32 {
-        self.state.borrow().load.percent
+    /// Returns the device that holds the journal.
+    pub(crate) fn device(&self) -> &Device {
+        &self.config.device
     }
 
     /// Returns the recent rate of the core's durable writes, in bytes per second.
@@ -437,12 +466,18 @@ impl Journal {
         self.state.borrow().load.bytes_per_second(self.io.coarse_now())
     }
 
-    /// Records that a durable write of `bytes` directly to a segment, started at `began`, has completed.
-    pub(crate) fn on_bypass_write(&self, began: Instant, bytes: usize) {
-        let (state, now) = (&mut *self.state.borrow_mut(), self.io.now());
-        state.load.record(began, now, bytes);
-        state.growth.on_bypassed(bytes as u64, now);
+    /// Records that a durable write of `bytes` directly to a segment has completed at `now`.
+    pub(crate) fn on_bypass_write(&self, now: Instant, bytes: usize) {
+        self.state.borrow_mut().load.record(now, bytes);
+        self.config.device.on_bypassed(bytes);
         self.io.stats().journal.bypassed_bytes.add(bytes as u64);
+        self.io.stats().journal.bypass_writes.add(1);
+    }
+
+    /// Wakes the tasks that create files or wait for space, after the set of files or the demand for them has changed.
+    fn notify_files_changed(&self) {
+        self.files_notify.notify();
+        self.work_notify.notify();
     }
 
     /// Waits for the next journal write to become durable and returns it. Writes are returned in sequence order.
@@ -582,19 +617,34 @@ impl Journal {
         let is_large = self.state.borrow().open_large.is_some();
         let left = self.state.borrow().current.as_ref().map_or(0, |current| current.end - current.position);
         if is_large || size > left {
-            let (journal, switch) = (self.clone(), self.switch_file());
-            self.spawn_write(switch.ticket, async move { journal.write_headers(switch).await });
+            let journal = self.clone();
+            let switch = self.switch_file();
+            self.io.spawn(Class::Foreground, async move {
+                let ticket = switch.ticket;
+                journal.on_written(ticket, journal.write_headers(switch).await);
+            });
+            self.files_notify.notify();
         }
-        let (file, position, bytes, ticket) = self.close_group();
+        let write = self.close_group();
         if planted!(AcknowledgeBeforeFlush) {
-            self.complete(ticket);
+            self.complete(write.ticket);
         }
-        let journal = self.clone();
-        self.spawn_write(ticket, async move { journal.write(&file, position, bytes).await });
+        let lane = &self.lanes[write.ticket as usize % GROUPS_IN_FLIGHT];
+        lane.queued.borrow_mut().push_back(write);
+        lane.notify.notify();
         self.work_notify.notify();
     }
 
-    fn close_group(&self) -> (File, u64, Bytes, u64) {
+    async fn run_lane(&self, lane: usize) {
+        let WriteLane { queued, notify } = &self.lanes[lane];
+        loop {
+            let GroupWrite { file, position, bytes, ticket } =
+                notify.wait_until(|| queued.borrow_mut().pop_front()).await;
+            self.on_written(ticket, self.write(&file, position, bytes).await);
+        }
+    }
+
+    fn close_group(&self) -> GroupWrite {
         let state = &mut *self.state.borrow_mut();
         let current = state.current.as_mut().expect("a journal file is started before any commit group is written");
         let group_position = CommitGroupPosition {
@@ -622,7 +672,7 @@ impl Journal {
         let (file, bytes) = (current.file.clone(), group.bytes.clone());
         let ticket = state.first_in_flight + state.in_flight.len() as u64;
         state.in_flight.push_back(InFlightWrite { group: Some(group), opened: state.opened, done: false });
-        (file, position, bytes, ticket)
+        GroupWrite { file, position, bytes, ticket }
     }
 
     /// Switches the journal to an unused, preallocated file. The caller must write that file's header.
@@ -685,16 +735,12 @@ impl Journal {
         self.write(&file, position, bytes).await
     }
 
-    /// Runs `write` in its own task. On success, marks the write numbered `ticket` as complete. An error is fatal for
-    /// the journal.
-    fn spawn_write(&self, ticket: u64, write: impl Future<Output = io::Result<()>> + 'static) {
-        let journal = self.clone();
-        self.io.spawn(Class::Foreground, async move {
-            match write.await {
-                Ok(()) => journal.complete(ticket),
-                Err(error) => journal.failure.set(format!("journal write failed: {error}")),
-            }
-        });
+    /// Handles the result of the write numbered `ticket`. An error is fatal for the journal.
+    fn on_written(&self, ticket: u64, result: io::Result<()>) {
+        match result {
+            Ok(()) => self.complete(ticket),
+            Err(error) => self.failure.set(format!("journal write failed: {error}")),
+        }
     }
 
     /// Writes and flushes `bytes` at `position`, retrying on resource exhaustion.
@@ -720,7 +766,11 @@ impl Journal {
         }
         result?;
         let (stats, now) = (&self.io.stats().journal, self.io.now());
-        self.state.borrow_mut().load.record(began, now, written);
+        let load = &mut self.state.borrow_mut().load;
+        load.record(now, written);
+        load.write_time = (7 * load.write_time + now.since(began)) / 8;
+        self.arena.set_write_rate(load.average_rate);
+        self.config.device.on_durable_write(DurableWrite::Journal, began, now, written);
         stats.flush.record(now.since(began));
         stats.written_bytes.add(written as u64);
         Ok(())

@@ -35,35 +35,14 @@ const UNIT_BYTES: u64 = 1 << 20;
 /// Recovery writes before it can free anything: it copies the batches that are not yet in segments to new journal
 /// files, and writes a checkpoint. `undrained` is the total size of those batches, and `file_bytes` is the size of one
 /// journal file.
-pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
+pub fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
 }
 
-/// Limits on the bytes of batches that a startup has to copy into its new journal.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct CopyLimits {
-    /// The limit on batches that are only in the journal.
-    pub undrained: u64,
-    /// The limit on batches that bypassed the journal and that no checkpoint covers, for a journal of any size.
-    pub bypassed: u64,
-}
-
-impl CopyLimits {
-    /// Returns how many bytes may bypass a journal whose files have `file_bytes`, between two checkpoints.
-    pub(crate) fn bypassed_bytes(self, file_bytes: u64) -> u64 {
-        self.bypassed.min(file_bytes * JOURNAL_FILES as u64 / 2)
-    }
-
-    /// Returns the bytes to reserve for the next startup of a journal whose files have `file_bytes`.
-    pub fn reserve_bytes(self, file_bytes: u64) -> u64 {
-        startup_bytes(self.undrained, file_bytes) + self.bypassed_bytes(file_bytes).next_multiple_of(file_bytes)
-    }
-
-    /// Returns the size of the file that holds [`CopyLimits::reserve_bytes`].
-    pub fn placeholder_bytes(self, file_bytes: u64) -> u64 {
-        self.reserve_bytes(file_bytes) + UNIT_BYTES
-    }
+/// Returns the size of the file that holds [`startup_bytes`].
+pub fn placeholder_bytes(undrained: u64, file_bytes: u64) -> u64 {
+    startup_bytes(undrained, file_bytes) + UNIT_BYTES
 }
 
 /// Disk space that one journal sets aside in a placeholder file, so that the next startup can recover even on a full
@@ -73,9 +52,10 @@ pub struct StartupReserve {
     dir: PathBuf,
     /// The bytes to reserve for journal files and a checkpoint of ordinary size.
     bytes: Cell<u64>,
-    limits: CopyLimits,
-    /// The lower limits that apply instead of `limits` while the reserve is reduced.
-    reduced: Cell<Option<CopyLimits>>,
+    /// The most bytes of batches that a startup has to copy into its new journal.
+    copy_limit: u64,
+    /// The lower limit that applies instead of `copy_limit` while the reserve is reduced.
+    reduced: Cell<Option<u64>>,
     /// Bytes of disk space reserved for a large checkpoint, on top of the standard allowance
     /// [`CHECKPOINT_RESERVE_BYTES`]. The next startup must be able to write that checkpoint even on a full disk. Zero
     /// if the standard allowance is enough.
@@ -95,7 +75,7 @@ impl StartupReserve {
             io: io.clone(),
             dir: dir.to_owned(),
             bytes: Cell::new(bytes + UNIT_BYTES),
-            limits: CopyLimits::default(),
+            copy_limit: 0,
             reduced: Cell::default(),
             large_checkpoint: Cell::default(),
             needs_growth: Cell::default(),
@@ -105,11 +85,11 @@ impl StartupReserve {
 
     /// Creates the handle for the disk space that the previous run reserved for this startup in a placeholder file.
     ///
-    /// The amount to reserve is set by `limits` or that file's size, whichever is larger. The file is larger if the
+    /// The amount to reserve is set by `copy_limit` or that file's size, whichever is larger. The file is larger if the
     /// previous run expected a large checkpoint.
-    pub async fn from_existing(io: &Io, dir: &Path, limits: CopyLimits, file_bytes: u64) -> StartupReserve {
-        let bytes = limits.reserve_bytes(file_bytes);
-        let reserve = StartupReserve { limits, ..StartupReserve::new(io, dir, bytes) };
+    pub async fn from_existing(io: &Io, dir: &Path, copy_limit: u64, file_bytes: u64) -> StartupReserve {
+        let bytes = startup_bytes(copy_limit, file_bytes);
+        let reserve = StartupReserve { copy_limit, ..StartupReserve::new(io, dir, bytes) };
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
             && let Ok(kept) = file.len().await
         {
@@ -128,16 +108,16 @@ impl StartupReserve {
         }
     }
 
-    /// Returns the limits that the reserve has to cover now.
-    pub(crate) fn limits(&self) -> CopyLimits {
-        self.reduced.get().unwrap_or(self.limits)
+    /// Returns the bytes of batches whose copy the reserve has to cover now.
+    fn current_limit(&self) -> u64 {
+        self.reduced.get().unwrap_or(self.copy_limit)
     }
 
-    /// Lets the reserve cover only `limits`, if they need less space than the normal ones. Otherwise ends a reduction.
-    /// [`StartupReserve::replenish`] applies the change.
-    pub(crate) fn reduce_to(&self, limits: CopyLimits, file_bytes: u64) {
-        let is_less = limits.reserve_bytes(file_bytes) < self.limits.reserve_bytes(file_bytes);
-        self.reduced.set(is_less.then_some(limits));
+    /// Lets the reserve cover the copy of only `limit` bytes, if that needs less space than normal. Otherwise ends a
+    /// reduction. [`StartupReserve::replenish`] applies the change.
+    pub(crate) fn reduce_to(&self, limit: u64, file_bytes: u64) {
+        let is_less = startup_bytes(limit, file_bytes) < startup_bytes(self.copy_limit, file_bytes);
+        self.reduced.set(is_less.then_some(limit));
     }
 
     /// Ends a reduction. [`StartupReserve::replenish`] applies the change.
@@ -151,12 +131,12 @@ impl StartupReserve {
 
     /// Returns the bytes that the end of the current reduction will take from the disk; 0 if there is no reduction.
     pub(crate) fn released_bytes(&self, file_bytes: u64) -> u64 {
-        self.limits.reserve_bytes(file_bytes).saturating_sub(self.limits().reserve_bytes(file_bytes))
+        startup_bytes(self.copy_limit, file_bytes).saturating_sub(startup_bytes(self.current_limit(), file_bytes))
     }
 
     /// Returns the normal size of the reserve in bytes, without the addition for a large checkpoint.
     pub(crate) fn normal_bytes(&self, file_bytes: u64) -> u64 {
-        self.limits.placeholder_bytes(file_bytes)
+        placeholder_bytes(self.copy_limit, file_bytes)
     }
 
     /// Returns the bytes that are reserved for a large checkpoint, in addition to [`StartupReserve::normal_bytes`].
@@ -171,7 +151,7 @@ impl StartupReserve {
 
     /// Sets the amount to reserve for a journal whose files have `file_bytes`. [`StartupReserve::replenish`] applies it.
     pub(crate) fn expect_journal_files(&self, file_bytes: u64) {
-        self.bytes.set(self.limits().placeholder_bytes(file_bytes));
+        self.bytes.set(placeholder_bytes(self.current_limit(), file_bytes));
     }
 
     /// Returns true if the disk space needed for the next startup has grown since it was last allocated.

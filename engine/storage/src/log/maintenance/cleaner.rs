@@ -86,7 +86,7 @@ pub(crate) fn plan_compaction(log: &Log, now_ms: i64) -> Option<CompactionPlan> 
         let is_young = config.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= config.min_lag_ms;
         segment.sealed && segment.end_offset <= stable && !is_young
     };
-    let segments: Vec<Segment> = log.segments().iter().take_while(is_cleanable).copied().collect();
+    let segments: Vec<Segment> = log.segments().iter().take_while(is_cleanable).cloned().collect();
     let end = segments.last()?.end_offset;
     let dirty_from = log.bounds().clean.max(log.log_start_offset()).min(end);
     let dirty = segments.iter().filter(|segment| segment.end_offset > dirty_from);
@@ -311,8 +311,8 @@ impl<'a> CompactionPass<'a> {
         log: &'a SharedLog,
         plan: CompactionPlan,
     ) -> io::Result<CompactionPass<'a>> {
-        let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
-        let (start, end) = (first.base_offset, last.end_offset);
+        let start = plan.segments[0].base_offset;
+        let end = plan.segments[plan.segments.len() - 1].end_offset;
         let mut leaves_holes = plan.dirty_from.is_some();
         if planted!(HolesAfterThePass) {
             leaves_holes = false;
@@ -469,17 +469,17 @@ impl<'a> CompactionPass<'a> {
     }
 
     async fn rewrite(&mut self, group: &[Segment]) -> io::Result<bool> {
-        let first = group[0];
+        let first = &group[0];
         let generation = group.iter().map(|segment| segment.generation).max().unwrap_or(0) + 1;
         let into = Segment { generation, ..Segment::new(first.base_offset) };
         let dir = self.log.borrow().dir().to_owned();
         // A compacted segment never keeps generation 0. That is how an offset gap left by compaction is distinguished
         // from corruption.
         self.group = RewriteState::new(group.len() > 1 || first.generation == 0);
-        let written = self.write(group, into, &dir).await?;
+        let written = self.write(group, into.clone(), &dir).await?;
         let new = written.map(|written| Segment { sealed: true, horizon_ms: self.group.horizon_ms, ..written });
         self.stats.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
-        self.stats.written_bytes += new.map_or(0, |new| new.size);
+        self.stats.written_bytes += new.as_ref().map_or(0, |new| new.size);
         // A deleted topic's files are removed with its directory. If a new topic has reused the directory name,
         // housekeeping removes the new files as orphans.
         if should_cancel_compaction(&self.log.borrow()) {

@@ -121,7 +121,7 @@ impl<'a> Relocation<'a> {
 
     /// Returns the bytes of batches copied so far, and the offset up to which segments are completely copied.
     pub(crate) fn copied(&self) -> (u64, i64) {
-        let complete = self.copied.values().map_while(|copied| copied.complete);
+        let complete = self.copied.values().map_while(|copied| copied.complete.as_ref());
         (self.copied.values().map(|copied| copied.bytes).sum(), complete.last().map_or(0, |segment| segment.end_offset))
     }
 
@@ -137,7 +137,7 @@ impl<'a> Relocation<'a> {
             remove_files(self.context.io, self.context.trash, &self.copy, |_| true).await?;
             (self.rewrites, self.copied) = (rewrites, BTreeMap::new());
         }
-        let remaining = self.log.borrow().segments().iter().find(|segment| self.needs_copying(segment)).copied();
+        let remaining = self.log.borrow().segments().iter().find(|segment| self.needs_copying(segment)).cloned();
         let Some(segment) = remaining else { return Ok(None) };
         self.copy_chunk_if_exists(&segment).await.map(Some)
     }
@@ -158,7 +158,7 @@ impl<'a> Relocation<'a> {
                     );
                 }
                 if self.log.borrow().has_segment(segment.name()) {
-                    self.copied.entry(segment.name()).or_default().complete = Some(*segment);
+                    self.copied.entry(segment.name()).or_default().complete = Some(segment.clone());
                 } else {
                     self.copied.remove(&segment.name());
                 }
@@ -172,7 +172,7 @@ impl<'a> Relocation<'a> {
     fn remaining_bytes(&self) -> u64 {
         let log = self.log.borrow();
         let remaining = log.segments().iter().map(|segment| match self.copied.get(&segment.name()) {
-            Some(copied) if copied.complete == Some(*segment) => 0,
+            Some(copied) if copied.complete.as_ref() == Some(segment) => 0,
             copied => segment.size.saturating_sub(copied.map_or(0, |copied| copied.bytes)),
         });
         remaining.sum()
@@ -180,7 +180,7 @@ impl<'a> Relocation<'a> {
 
     fn needs_copying(&self, segment: &Segment) -> bool {
         let copied = self.copied.get(&segment.name());
-        if copied.is_some_and(|copied| copied.complete == Some(*segment)) {
+        if copied.is_some_and(|copied| copied.complete.as_ref() == Some(segment)) {
             return false;
         }
         match segment.sealed {
@@ -217,11 +217,11 @@ impl<'a> Relocation<'a> {
         if !planted!(MovedBeforeFlush) {
             file.sync().await?;
         }
-        copied.complete = Some(*segment);
+        copied.complete = Some(segment.clone());
         Ok(0)
     }
 
-    /// Returns true if the log's directory still has files of segments that are no longer part of the log.
+    /// Returns true if the log's directory still has files or bytes that are no longer part of the log.
     ///
     /// Crash recovery may need these files until the next checkpoint, so a move to another directory would have to copy
     /// them. The caller can avoid that by writing a checkpoint first.
@@ -229,20 +229,26 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If the log's directory cannot be listed.
     pub(crate) async fn has_outdated_files(&self) -> io::Result<bool> {
-        outdated_files(self.context.io, &self.log).await.map(|files| !files.is_empty())
+        outdated_files(self.context.io, &self.log).await.map(|files| !files.is_empty() || self.has_needed_excess())
+    }
+
+    /// Returns true if recovery may need bytes beyond the end of a truncated segment, to verify an extent.
+    fn has_needed_excess(&self) -> bool {
+        let log = self.log.borrow();
+        !log.are_removals_checkpointed() && log.segments().iter().any(|segment| segment.has_excess)
     }
 
     /// Completes the move: locks the log, copies the remaining data and switches the log to its new directory.
     ///
     /// Returns `NotYet` instead if much data remains, unless `force` is set. `force` is needed when the log grows so
-    /// fast that copying never catches up.
+    /// fast that copying never catches up. Always returns `NotYet` while a truncation is not in a checkpoint.
     ///
     /// # Errors
     /// If a read or write fails. The log then stays in its old directory.
     pub(crate) async fn finish(&mut self, force: bool) -> io::Result<MoveOutcome> {
         let (log, slots) = (self.log.clone(), self.context.slots);
         let guard = slots.finished().wait_until(|| Log::try_begin(&log, Activity::Move)).await;
-        if !force && self.remaining_bytes() > MAX_LOCKED_COPY_BYTES {
+        if self.has_needed_excess() || !force && self.remaining_bytes() > MAX_LOCKED_COPY_BYTES {
             drain::unlock(guard, slots);
             return Ok(MoveOutcome::NotYet);
         }
@@ -281,7 +287,7 @@ impl<'a> Relocation<'a> {
             if planted!(MoveForgetsTheLatest) && self.copied.contains_key(&segment.name()) {
                 continue;
             }
-            while self.copied.get(&segment.name()).is_none_or(|copied| copied.complete != Some(*segment)) {
+            while self.copied.get(&segment.name()).is_none_or(|copied| copied.complete.as_ref() != Some(segment)) {
                 self.copy_chunk_if_exists(segment).await?;
             }
         }

@@ -106,7 +106,7 @@ pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, off
 
 async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<LocatedRegion>> {
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
-    let segment = disk.segment;
+    let segment = disk.segment.clone();
     let (file, ranges) = match disk.files(io).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let dir = log.borrow().dir().clone();

@@ -40,7 +40,7 @@ pub(crate) async fn scrub_step(
 ) -> io::Result<Option<ScrubProgress>> {
     let _permit = opened.permit_for(io, log).await?;
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
-    let segment = disk.segment;
+    let segment = disk.segment.clone();
     let (from, end) = (offset.max(segment.base_offset), segment.end_offset);
     let mut progress = ScrubProgress { next_offset: end, ..ScrubProgress::default() };
     let (file, ranges) = match disk.files(io).await {

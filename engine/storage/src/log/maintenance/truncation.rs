@@ -202,10 +202,10 @@ async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64)
     log.borrow().check_truncation_offset(new_end)?;
     assert_eq!(log.borrow().log_end_offset(), end, "a log must not be appended to during its truncation");
     if planted!(SegmentsTruncatedEarly)
-        && let Some(last) = below.as_ref().and_then(|below| below.0.last)
+        && let Some(last) = below.as_ref().and_then(|below| below.0.last.as_ref())
     {
         let dir = log.borrow().dir().clone();
-        segment::truncate_files(context.io, &dir, &last).await?;
+        segment::truncate_files(context.io, &dir, last).await?;
     }
     let id = log.borrow().id;
     let new_end = log.borrow_mut().truncate_to(context.journal, at, below);
@@ -232,7 +232,7 @@ async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) 
     let (dir, segment) = {
         let log = log.borrow();
         let index = log.segments().partition_point(|segment| segment.end_offset <= at);
-        (log.dir().to_owned(), log.segments().get(index).copied())
+        (log.dir().to_owned(), log.segments().get(index).cloned())
     };
     let Some(segment) = segment else { return Ok(at) };
     let _permit = context.opened.permit_for(context.io, log).await?;
@@ -290,7 +290,7 @@ async fn retained_prefix(
         (log.dir().to_owned(), log.segments()[..log.segments().len().min(count + 1)].to_vec())
     };
     let segment =
-        *segments.last().expect("a truncation that removes records from segments requires at least one segment");
+        segments.last().expect("a truncation that removes records from segments requires at least one segment");
     let (producers, corruption) = producers_at(io, opened, &dir, &segments, at).await?;
     let _permit = opened.permit().await;
     let last = if segment.base_offset < at { Some(shortened(io, &dir, &segments, at).await?) } else { None };
@@ -300,7 +300,7 @@ async fn retained_prefix(
 /// Returns the metadata that the last of `segments` will have after truncation to offset `at`. The returned segment is
 /// marked as closed to further appends.
 async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64) -> io::Result<Segment> {
-    let segment = *segments.last().expect("the log has a segment to truncate");
+    let mut segment = segments.last().expect("the log has a segment to truncate").clone();
     let mut ranges = match segment::load_index(io, dir, &segment).await {
         Err(error) if DiskFault::is_file_error(&error) => Vec::new(),
         ranges => ranges?,
@@ -311,6 +311,9 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
         loaded => loaded?.entries,
     };
     let aborted: Vec<_> = aborted.into_iter().filter(|aborted| aborted.last_offset < at).collect();
+    // A rebuilt index may have another number of entries than the file, so the pending ones are identified by position.
+    let pending_from = segment.pending().first().map_or(u64::MAX, |range| range.position);
+    segment.set_pending(&ranges[ranges.partition_point(|range| range.position < pending_from)..]);
     Ok(Segment {
         end_offset: at,
         // Without index entries nothing in the segment is readable, so its size is a placeholder.
@@ -396,7 +399,7 @@ pub(crate) async fn replay_truncation(io: &Io, opened: &OpenSegments, log: &Shar
 /// On a disk failure.
 pub(super) async fn remove_excess(io: &Io, log: &SharedLog) -> io::Result<()> {
     loop {
-        let next = |log: &Log| log.segments().iter().find(|segment| segment.has_excess).copied();
+        let next = |log: &Log| log.segments().iter().find(|segment| segment.has_excess).cloned();
         let (Some(segment), dir) = (next(&log.borrow()), log.borrow().dir().to_owned()) else { return Ok(()) };
         match segment::truncate_files(io, &dir, &segment).await {
             // A missing or failed file cannot be shortened any further.

@@ -19,8 +19,8 @@ pub(crate) enum Activity {
     /// Flushing and closing the active segment's files, because each CPU core may keep only a limited number of
     /// segments open.
     ///
-    /// A background write to the segment waits for this activity to end. When any other activity blocks such a write,
-    /// the write is skipped instead.
+    /// A drain waits for this activity to end, and for another drain. When anything else blocks a drain, the drain is
+    /// skipped instead.
     Close,
     /// Deleting the files of segments that the log no longer lists.
     Prune,
@@ -64,6 +64,8 @@ pub(crate) struct Activities {
     running: [u8; ACTIVITY_COUNT],
     /// True if the last attempt to lock the segment files failed because they were being written.
     are_files_wanted: bool,
+    /// True while a drain, or a flush ahead of the checkpoint, holds the segment files. Another drain waits for those.
+    pub(super) is_drain_running: bool,
 }
 
 impl Activities {
@@ -71,6 +73,11 @@ impl Activities {
     /// release them.
     pub(super) fn are_files_wanted(&self) -> bool {
         self.are_files_wanted
+    }
+
+    /// Asks the task that holds the segment files to finish soon.
+    pub(super) fn want_files(&mut self) {
+        self.are_files_wanted = true;
     }
 
     /// Returns true if the segment files are locked by an activity that can take much longer than a write or a flush.

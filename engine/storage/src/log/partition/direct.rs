@@ -2,13 +2,13 @@
 //!
 //! The data is then copied once and written once. Crash safety depends on this order:
 //!
-//! 1. The log's earlier batches, which are in the journal, are written to the segment.
+//! 1. The log's earlier batches, which are in the journal, are written to the segment, flushed and checkpointed.
 //! 2. The new batches are written to the segment and flushed, and so is the directory entry of a new segment.
 //! 3. Their location, an [`Extent`], is appended to the journal.
 //! 4. Once that entry is durable, the batches count as durable, and then as part of the segment: the write is
 //!    *settled* by adding it to the segment's size and index.
 //!
-//! A valid journal entry therefore always points to durable data. A log has one segment write in flight, which overlaps
+//! A valid journal entry therefore always points to durable data, which continues the checkpointed segments. A log has one segment write in flight, which overlaps
 //! with step 4 of the previous writes. The writer holds the lock on the segment files until step 4 is complete for all
 //! of them, so no other task sees a file that holds acknowledged batches beyond the segment's recorded size.
 //!
@@ -16,111 +16,169 @@
 //! cannot be written to the segment soon, they go to the journal instead.
 
 mod queue;
+pub(crate) mod replay;
 mod state;
 
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use futures_lite::future::or;
+use futures_lite::future::{or, zip};
 
 use super::activity::{Activity, ActivityGuard};
-use super::drain::{self, WritePlan};
+use super::drain::{self, Pacing, WritePlan};
 use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS};
+use crate::limits::{EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES_IN_BYPASS, SEGMENT_WRITE_BYTES};
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{ENTRY_BYTES, EntryKind, crc_of_batches};
+use crate::log::journal::device::{Device, DurableWrite};
 use crate::log::segment::extent::{EXTENT_ENTRY_BYTES, Extent};
-use crate::log::segment::{Segment, SegmentWrite};
+use crate::log::segment::{IndexWriteOutcome, Segment, SegmentWrite};
 pub(crate) use state::Bypass;
 
 /// Maximum number of writes after which the writer releases the segment files and checks that they still exist.
 const MAX_WRITES_PER_LOCK: usize = 64;
 /// How long the writer leaves the segment files to a task that is waiting for them. That task may have a lower priority.
 const HANDOFF_TIMEOUT: Duration = Duration::from_millis(2);
+/// The size from which a write starts at once, however many others are in flight.
+const LARGE_WRITE_BYTES: usize = 512 << 10;
+/// How long the writer waits while the segment files are being deleted or moved.
+const LONG_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes the log's queued batches directly to its segments until the queue is empty, and then closes the queue. At most
-/// one call runs per log.
-///
-/// The remaining batches go to the journal instead in any of these cases:
-///
-/// - `should_continue` returns false.
-/// - The segment files are being deleted or moved, or the log rolls very often.
-/// - An error other than a failed flush occurs.
-pub(crate) async fn write_queued(
-    io: &Io,
-    log: &SharedLog,
-    journal: &Journal,
-    slots: &OpenFileSlots,
-    should_continue: &dyn Fn() -> bool,
-) -> io::Result<()> {
-    let mut writer = DirectWriter { io, log, journal, slots, should_continue, unsettled: VecDeque::new(), rolls: 0 };
-    let result = writer.run().await;
-    if !is_failed_flush(&result) {
-        writer.close_queue().await;
-    }
-    result
+/// The result of [`DirectWriter::write_some`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriterState {
+    /// More writes may follow.
+    Writing,
+    /// Like `Writing`, and the log has a new segment.
+    Rolled,
+    /// No extent may be written before [`DirectWriter::flush_earlier`] and then a checkpoint of the log.
+    NeedsCheckpoint,
+    /// The queue is empty, or its batches must go to the journal.
+    Finished,
 }
 
-fn is_failed_flush(result: &io::Result<()>) -> bool {
+/// Returns true if `result` is a failed flush, after which the writer must not be used or closed.
+pub(crate) fn is_failed_flush<T>(result: &io::Result<T>) -> bool {
     result.as_ref().is_err_and(|error| DiskFault::classify(error) == DiskFault::Flush)
 }
 
-struct DirectWriter<'a> {
+/// Writes a log's queued batches directly to its segments. A log has at most one writer, from
+/// [`Log::start_bypass`] until [`DirectWriter::close_queue`].
+pub(crate) struct DirectWriter<'a> {
     io: &'a Io,
     log: &'a SharedLog,
     journal: &'a Journal,
     slots: &'a OpenFileSlots,
+    /// The device of the log's directory.
+    device: &'a Device,
     should_continue: &'a dyn Fn() -> bool,
     /// Flushed writes whose extents have been appended to the journal, but that the segment does not count yet.
     unsettled: VecDeque<(WritePlan, SegmentWrite)>,
-    rolls: usize,
+    /// The number of rolls in a row that left a small segment.
+    early_rolls: usize,
 }
 
 impl<'a> DirectWriter<'a> {
-    async fn run(&mut self) -> io::Result<()> {
-        while let Some(first) = self.next_offset() {
-            // Earlier batches are in the journal and must reach the segment first.
-            self.wait_until_durable(first).await;
-            self.journal.wait_for_capacity(EXTENTS_JOURNAL_BYTES).await;
-            let Some(guard) = self.lock().await else { break };
-            let result = self.write_locked().await;
-            if is_failed_flush(&result) {
-                // The process will exit. Until then, no checkpoint may trust another flush of this segment.
-                guard.hold_permanently();
-                return result;
-            }
-            if let Some((last, _)) = self.unsettled.back() {
-                self.wait_until_durable(last.end_offset).await;
-            }
-            self.settle();
-            assert!(self.unsettled.is_empty(), "a segment must count all its extents before it is unlocked");
-            drain::unlock(guard, self.slots);
-            result?;
+    /// Creates the writer of `log`. It finishes as soon as `should_continue` returns false.
+    pub(crate) fn new(
+        io: &'a Io,
+        log: &'a SharedLog,
+        journal: &'a Journal,
+        slots: &'a OpenFileSlots,
+        device: &'a Device,
+        should_continue: &'a dyn Fn() -> bool,
+    ) -> DirectWriter<'a> {
+        DirectWriter { io, log, journal, slots, device, should_continue, unsettled: VecDeque::new(), early_rolls: 0 }
+    }
+
+    /// Locks the segment files and writes queued batches until the files should be released.
+    ///
+    /// The writer finishes with batches in the queue if the files are being deleted or moved for a long time, or if the
+    /// log rolls very often.
+    ///
+    /// # Errors
+    /// If a write fails. Its batches stay queued.
+    pub(crate) async fn write_some(&mut self) -> io::Result<WriterState> {
+        let Some(first) = self.next_offset() else { return Ok(WriterState::Finished) };
+        // Earlier batches are in the journal and must reach the segment first.
+        self.wait_until_durable(first).await;
+        if !self.is_ready() {
+            return Ok(WriterState::NeedsCheckpoint);
         }
-        Ok(())
+        self.journal.wait_for_capacity(EXTENTS_JOURNAL_BYTES).await;
+        let Some(guard) = self.lock().await else { return Ok(WriterState::Finished) };
+        assert!(self.is_ready(), "a log must not be drained or truncated while its batches bypass the journal");
+        let before = self.log.borrow().segments.last().map(Segment::name);
+        let result = self.write_locked().await;
+        self.log.borrow_mut().bypass.is_only_appending &= result.is_ok();
+        if is_failed_flush(&result) {
+            // The process will exit. Until then, no checkpoint may trust another flush of this segment.
+            guard.hold_permanently();
+            return result.map(|()| WriterState::Finished);
+        }
+        if let Some((last, _)) = self.unsettled.back() {
+            self.wait_until_durable(last.end_offset).await;
+        }
+        self.settle();
+        assert!(self.unsettled.is_empty(), "a segment must count all its extents before it is unlocked");
+        self.log.borrow_mut().bypass.is_only_appending = false;
+        drain::unlock(guard, self.slots);
+        let has_rolled = self.log.borrow().segments.last().map(Segment::name) != before;
+        result.map(|()| if has_rolled { WriterState::Rolled } else { WriterState::Writing })
+    }
+
+    /// Returns true if the last durable checkpoint and the extents since then describe all of the log's batches.
+    pub(crate) fn is_ready(&self) -> bool {
+        let log = self.log.borrow();
+        let is_checkpointed = log.bypass.is_checkpointed() || planted!(ExtentBeforeCheckpoint);
+        log.deleted || is_checkpointed && log.undrained_chunks().next().is_none()
+    }
+
+    /// Drains and flushes the batches that took the journal, and marks the log for the next checkpoint. Returns false if
+    /// the segment files could not be locked.
+    ///
+    /// # Errors
+    /// If a write or a flush fails.
+    pub(crate) async fn flush_earlier(&self) -> io::Result<bool> {
+        let Some(guard) = self.lock().await else { return Ok(false) };
+        let mut result = drain::drain_locked(self.io, self.log, self.slots, &Pacing::urgent(self.device)).await;
+        if result.is_ok() {
+            result = drain::flush_locked(self.io, self.log, MAX_PENDING_RANGES_IN_BYPASS).await;
+        }
+        if is_failed_flush(&result) {
+            guard.hold_permanently();
+        } else {
+            drain::unlock(guard, self.slots);
+        }
+        self.log.borrow_mut().dirty = true;
+        result.map(|()| true)
     }
 
     /// Returns the first offset of the next write, or `None` if there should be no further write.
     fn next_offset(&self) -> Option<i64> {
         let log = self.log.borrow();
-        let may_write = !log.deleted && self.rolls < MAX_EARLY_ROLLS && (self.should_continue)();
+        let may_write = !log.deleted && self.early_rolls < MAX_EARLY_ROLLS && (self.should_continue)();
         log.bypass.queue.as_ref().and_then(|queue| queue.first_offset()).filter(|_| may_write)
     }
 
-    /// Locks the segment files, after any task that was waiting for them. Returns `None` if the wait could be long.
+    /// Locks the segment files, after any task that was waiting for them. Returns `None` if the wait is long.
     async fn lock(&self) -> Option<ActivityGuard<'a>> {
         let (log, finished) = (self.log, self.slots.finished());
         let taken = finished.wait_until(|| (!log.borrow().activities.are_files_wanted()).then_some(()));
         or(taken, self.io.sleep(HANDOFF_TIMEOUT)).await;
-        let try_lock = || {
-            let is_blocked = log.borrow().activities.are_files_locked_for_long();
-            if is_blocked { Some(None) } else { Log::try_begin(log, Activity::Write).map(Some) }
+        let timeout = async {
+            loop {
+                self.io.sleep(LONG_LOCK_TIMEOUT).await;
+                if log.borrow().activities.are_files_locked_for_long() {
+                    return None;
+                }
+            }
         };
-        finished.wait_until(try_lock).await
+        or(finished.wait_until(|| Log::try_begin(log, Activity::Write).map(Some)), timeout).await
     }
 
     /// Waits until the log is durable up to `offset` or has been deleted.
@@ -130,7 +188,6 @@ impl<'a> DirectWriter<'a> {
 
     /// Writes queued batches until there are none, or until the segment files should be unlocked.
     async fn write_locked(&mut self) -> io::Result<()> {
-        drain::drain_locked(self.io, self.log, self.slots).await?;
         drain::open_active(self.io, self.log, self.slots).await?;
         let pushed = self.log.borrow_mut().bypass.open_queue().pushed.clone();
         for _ in 0..MAX_WRITES_PER_LOCK {
@@ -149,6 +206,8 @@ impl<'a> DirectWriter<'a> {
     /// Writes the oldest queued batches and appends their extents to the journal. Returns their end offset if another
     /// write may follow before this one is settled.
     async fn write_next(&mut self) -> io::Result<Option<i64>> {
+        let is_small = self.log.borrow_mut().bypass.open_queue().waiting_bytes() < LARGE_WRITE_BYTES;
+        let permit = if is_small { Some(self.device.admit_small_write().await) } else { None };
         let previous = self.unsettled.back();
         let previous_write = previous.map(|(_, write)| write);
         let (plan, image) = {
@@ -158,12 +217,14 @@ impl<'a> DirectWriter<'a> {
             let image = log.bypass.queue.as_mut().and_then(|queue| queue.select(partial, self.io.wall_clock_s()));
             let segment = active.map(|active| match previous {
                 Some((plan, write)) => {
-                    Segment { size: write.added().end, end_offset: plan.end_offset, ..active.segment }
+                    Segment { size: write.added().end, end_offset: plan.end_offset, ..active.segment.clone() }
                 }
-                None => active.segment,
+                None => active.segment.clone(),
             });
             let selected = || log.bypass.queue.iter().flat_map(|queue| queue.writing());
-            let Some(plan) = drain::plan_write(log, segment, selected(), usize::MAX, true) else { return Ok(None) };
+            let Some(plan) = drain::plan_write(log, segment.as_ref(), selected(), usize::MAX, true) else {
+                return Ok(None);
+            };
             let is_whole = plan.roll_at.is_none() && selected().all(|chunk| chunk.end_offset <= plan.end_offset);
             (plan, image.filter(|_| is_whole))
         };
@@ -172,23 +233,38 @@ impl<'a> DirectWriter<'a> {
             if previous.is_some() && !planted!(RollCutsUnsettledWrite) {
                 return Ok(None);
             }
+            self.log.borrow_mut().bypass.is_only_appending = false;
+            let is_early = self.log.borrow().segments.last().is_none_or(|last| last.size < SEGMENT_WRITE_BYTES as u64);
+            self.early_rolls = if is_early { self.early_rolls + 1 } else { 0 };
             drain::roll(self.io, self.log, base_offset).await?;
-            self.rolls += 1;
         }
+        self.log.borrow_mut().bypass.is_only_appending = true;
         let write = self.log.borrow().active_segment().prepare_append_after(previous_write, &plan.bytes(), image);
-        let began = self.io.now();
-        if planted!(ExtentBeforeSegmentFlush) {
-            write.run().await?;
-        } else {
-            write.run_durable().await?;
+        let run = async {
+            let began = self.io.now();
+            if planted!(ExtentBeforeSegmentFlush) {
+                write.run().await?;
+            } else {
+                write.run_durable().await?;
+            }
+            let now = self.io.now();
+            self.device.on_durable_write(DurableWrite::Segment, began, now, write.disk_bytes());
+            self.journal.on_bypass_write(now, write.disk_bytes());
+            Ok(())
+        };
+        let (written, indexed): (io::Result<()>, _) = zip(run, self.write_index()).await;
+        drop(permit);
+        if is_failed_flush(&indexed) {
+            return indexed.map(|()| None);
         }
-        self.journal.on_bypass_write(began, write.disk_bytes());
+        written.and(indexed)?;
+        self.log.borrow_mut().bypass.on_written(write.disk_bytes());
         drain::sync_directory(self.io, self.log).await?;
         // If the journal is full, the batches stay queued and are written again. Waiting here could deadlock, because the
         // checkpoint that frees journal space needs the lock on the segment files.
         let extent_bytes = plan.chunks.len() * (ENTRY_BYTES + EXTENT_ENTRY_BYTES);
         assert!(extent_bytes <= EXTENTS_JOURNAL_BYTES, "one segment write has too many extents");
-        if !self.journal.has_capacity(EXTENTS_JOURNAL_BYTES) {
+        if !self.journal.has_capacity_soon(EXTENTS_JOURNAL_BYTES).await {
             return Ok(None);
         }
         self.append_extents(&plan, write.added().start);
@@ -196,6 +272,19 @@ impl<'a> DirectWriter<'a> {
         let may_continue = (write.added().start > 0).then_some(plan.end_offset);
         self.unsettled.push_back((plan, write));
         Ok(may_continue)
+    }
+
+    /// Writes the pending index entries before there are too many for a checkpoint. If the index file is bad, a later
+    /// flush that has the segment files to itself abandons the segment.
+    async fn write_index(&self) -> io::Result<()> {
+        let sync = self.log.borrow().active_segment().prepare_index_sync(MAX_PENDING_RANGES_IN_BYPASS / 2);
+        let Some(sync) = sync else { return Ok(()) };
+        if matches!(sync.run().await?, IndexWriteOutcome::Written)
+            && let Some(active) = self.log.borrow_mut().segments.active.as_mut()
+        {
+            active.synced(&sync, &IndexWriteOutcome::Written);
+        }
+        Ok(())
     }
 
     /// Appends one extent to the journal for each chunk of `plan`, which was written to the active segment at `position`.
@@ -208,7 +297,6 @@ impl<'a> DirectWriter<'a> {
             position += u64::from(length);
             let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, chunk.received_s);
             self.journal.append(entry, &extent.encode(), |_| {});
-            log.bypass.on_extent_written(u64::from(length));
             log.bypass.open_queue().on_extent_appended(chunk);
         }
     }
@@ -221,12 +309,12 @@ impl<'a> DirectWriter<'a> {
         }
         let durable_end = log.durable_end_offset();
         while let Some((plan, write)) = self.unsettled.pop_front_if(|(plan, _)| plan.end_offset <= durable_end) {
-            log.on_drained(&plan.chunks, write);
+            log.on_drained(&plan.chunks, write, true);
         }
     }
 
     /// Appends any remaining batches to the journal, in order. Later appends go through the journal too.
-    async fn close_queue(&self) {
+    pub(crate) async fn close_queue(&self) {
         loop {
             let len = {
                 let mut log = self.log.borrow_mut();

@@ -22,7 +22,8 @@ use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{MAX_EARLY_ROLLS, SEGMENT_WRITE_BYTES};
+use crate::limits::{MAX_EARLY_ROLLS, MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS};
+use crate::log::journal::device::Device;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::offset_index::ENTRY_BYTES;
@@ -45,20 +46,46 @@ impl WritePlan {
     }
 }
 
-/// Writes all of the log's batches that are durable only in the journal to its segments. If the active segment is being
-/// closed, waits for that first. Returns immediately if another task has locked the segment files.
-pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
-    slots.finished().wait_until(|| (!log.borrow().activities.is_running(Activity::Close)).then_some(())).await;
-    // A drain does not wait for the lock, so it must not make a direct writer release the lock either.
+/// How a drain shares its device with the writes that producers wait for.
+pub(crate) struct Pacing<'a> {
+    /// The device of the log's directory.
+    pub device: &'a Device,
+    /// Returns the drain's current urgency; see [`Device::pace`].
+    pub urgency: &'a dyn Fn() -> f64,
+}
+
+impl<'a> Pacing<'a> {
+    /// Returns the pacing of a drain that another task waits for.
+    pub(crate) fn urgent(device: &'a Device) -> Pacing<'a> {
+        Pacing { device, urgency: &|| 1.0 }
+    }
+}
+
+/// Writes the log's batches that are durable only in the journal to its segments. Later batches may remain.
+///
+/// If the active segment is being closed or drained, waits for that first, and ends the pacing of the other drain. Returns
+/// immediately if another task has locked the segment files.
+pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots, pacing: &Pacing<'_>) -> io::Result<()> {
+    let is_free = || {
+        let activities = &mut log.borrow_mut().activities;
+        if activities.is_drain_running {
+            activities.want_files();
+        }
+        (!activities.is_drain_running && !activities.is_running(Activity::Close)).then_some(())
+    };
+    slots.finished().wait_until(is_free).await;
+    // A drain does not wait for a direct writer, so it must not make that writer release the lock either.
     if log.borrow().activities.is_draining() {
         return Ok(());
     }
     let guard = lock(log, slots).await;
-    let mut result = drain_locked(io, log, slots).await;
+    log.borrow_mut().activities.is_drain_running = true;
+    let mut result = drain_locked(io, log, slots, pacing).await;
     if result.is_ok() && log.borrow().is_roll_requested {
         result = seal(io, log, slots).await;
     }
     log.borrow_mut().is_roll_requested = false;
+    log.borrow_mut().activities.is_drain_running = false;
     unlock(guard, slots);
     result
 }
@@ -88,18 +115,28 @@ pub(in crate::log) fn unlock(guard: ActivityGuard<'_>, slots: &OpenFileSlots) {
 
 /// Writes to the log's segments all durable batches that are so far stored only in the write-ahead journal. The caller
 /// must hold the lock on the log's segment files.
-pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
-    let (mut has_abandoned, mut rolls) = (false, 0);
+pub(super) async fn drain_locked(
+    io: &Io,
+    log: &SharedLog,
+    slots: &OpenFileSlots,
+    pacing: &Pacing<'_>,
+) -> io::Result<()> {
+    let mut has_abandoned = false;
+    let mut rolls = 0;
+    // Following the log end would make ever smaller writes.
+    let goal = log.borrow().durable_end_offset();
+    let urgency = || if log.borrow().activities.are_files_wanted() { 1.0 } else { (pacing.urgency)() };
     loop {
         log.borrow_mut().skip_draining_deleted();
-        if log.borrow().undrained_chunks().next().is_none() {
+        if log.borrow().undrained_chunks().next().is_none() || log.borrow().drained_end_offset >= goal {
             return Ok(());
         }
+        let max_bytes = pacing.device.pace(io, &urgency).await;
         open_active(io, log, slots).await?;
         let plan = {
             let log = log.borrow();
-            let segment = log.segments.active.as_ref().map(|active| active.segment);
-            plan_write(&log, segment, log.undrained_chunks(), SEGMENT_WRITE_BYTES, rolls < MAX_EARLY_ROLLS)
+            let segment = log.segments.active.as_ref().map(|active| &active.segment);
+            plan_write(&log, segment, log.undrained_chunks(), max_bytes, rolls < MAX_EARLY_ROLLS)
         };
         let Some(plan) = plan else { return Ok(()) };
         if let Some(base_offset) = plan.roll_at {
@@ -108,6 +145,7 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
         }
         let bytes = plan.bytes();
         let write = log.borrow().active_segment().prepare_append(&bytes);
+        let began = io.now();
         if let Err(error) = write.run().await {
             let can_retry = DiskFault::is_file_error(&error) && !std::mem::replace(&mut has_abandoned, true);
             if !can_retry {
@@ -117,7 +155,8 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
             continue;
         }
         record_drain_stats(io, &bytes);
-        log.borrow_mut().on_drained(&plan.chunks, write);
+        pacing.device.on_background_write(io.now().since(began), write.disk_bytes());
+        log.borrow_mut().on_drained(&plan.chunks, write, false);
     }
 }
 
@@ -211,7 +250,7 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, slots: &OpenFileSlots)
 /// must roll. Returns `None` if there is nothing to write.
 pub(super) fn plan_write<'a>(
     log: &Log,
-    segment: Option<Segment>,
+    segment: Option<&Segment>,
     chunks: impl Iterator<Item = &'a Chunk>,
     max_bytes: usize,
     may_roll_early: bool,
@@ -240,9 +279,9 @@ pub(super) fn plan_write<'a>(
                 // snapshotted at the start of the next segment.
                 Some(segment) if taken == 0 && batch.base_offset() != segment.end_offset => true,
                 Some(segment) => {
-                    let is_expired = size > 0 && is_expired(log, &segment, roll_timestamp(&batch, chunk.received_s));
-                    is_full(log, &segment, size, &batch)
-                        || may_roll_early && (is_expired || has_full_index(log, &segment))
+                    let is_expired = size > 0 && is_expired(log, segment, roll_timestamp(&batch, chunk.received_s));
+                    is_full(log, segment, size, &batch)
+                        || may_roll_early && (is_expired || has_full_index(log, segment))
                 }
             };
             if full && taken > 0 {
@@ -360,37 +399,55 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
 /// Flushes a log's files and returns its state, which the caller must write to the next checkpoint. Returns `None` if
 /// another task has locked the segment files.
 ///
-/// The flush covers the active segment, its indexes, and the directory if it has new files. The state includes all
-/// producers if `all_producers` is set, otherwise only those changed since the last call.
+/// The flush covers the active segment, its indexes, and the directory if it has new files. A few offset index entries go
+/// into the state instead. The state includes all producers if `all_producers` is set, otherwise only those changed since the last call.
 ///
 /// Call [`Log::on_checkpoint`] once the checkpoint is durable.
 pub(crate) async fn flush(io: &Io, log: &SharedLog, all_producers: bool) -> io::Result<Option<LogCheckpoint>> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(None) };
-    let (record, needs_flush) = {
-        let mut log = log.borrow_mut();
-        // A deleted topic's directory name may already belong to another topic.
-        let needs_flush = has_unflushed(&log) && !log.deleted;
-        (capture_state(&mut log, all_producers), needs_flush)
-    };
-    let result = if needs_flush { flush_drained(io, log).await } else { Ok(()) };
+    let result = flush_locked(io, log, max_pending_ranges(log)).await;
+    let record = result.map(|()| capture_state(&mut log.borrow_mut(), all_producers));
     drop(guard);
-    log.borrow_mut().dirty |= result.is_err();
-    result?;
-    Ok(Some(record))
+    // The next checkpoint retries a write that found the disk full.
+    let is_incomplete = log.borrow().segments.active.as_deref().is_some_and(ActiveSegment::has_unwritten);
+    log.borrow_mut().dirty |= record.is_err() || is_incomplete;
+    record.map(Some)
 }
 
-/// Returns the log's state for a checkpoint, like [`flush`], but without I/O. Returns `None` if the log may need a
-/// flush: it has an open segment, new files or a segment write in progress.
+/// Does the I/O of [`flush`] in advance, unless another task has locked the segment files.
+pub(crate) async fn flush_ahead(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
+    if log.borrow().activities.is_draining() {
+        return Ok(());
+    }
+    let guard = lock(log, slots).await;
+    log.borrow_mut().activities.is_drain_running = true;
+    let result = flush_locked(io, log, max_pending_ranges(log)).await;
+    log.borrow_mut().activities.is_drain_running = false;
+    match &result {
+        // A checkpoint must not repeat the flush and trust the result.
+        Err(error) if DiskFault::classify(error) == DiskFault::Flush => guard.hold_permanently(),
+        _ => unlock(guard, slots),
+    }
+    result
+}
+
+/// Returns the log's state for a checkpoint, like [`flush`], but without I/O. Returns `None` if the log needs a flush or
+/// its segments are being changed.
 pub(crate) fn state_if_flushed(log: &SharedLog, all_producers: bool) -> Option<LogCheckpoint> {
+    let max_pending = max_pending_ranges(log);
     let mut log = log.borrow_mut();
-    let may_need_flush = log.activities.is_draining() || log.segments.active.is_some() || log.directory_dirty;
-    (!may_need_flush).then(|| capture_state(&mut log, all_producers))
+    let is_changing = log.activities.is_draining() && !log.bypass.is_only_appending;
+    (!is_changing && !has_unflushed(&log, max_pending)).then(|| capture_state(&mut log, all_producers))
+}
+
+fn max_pending_ranges(log: &SharedLog) -> usize {
+    if log.borrow().bypass.is_active() { MAX_PENDING_RANGES_IN_BYPASS } else { MAX_PENDING_RANGES }
 }
 
 /// Captures the log's state for a checkpoint and clears its dirty flag. Later changes go into the following checkpoint.
 fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.dirty = false;
-    log.bypass.on_flushed();
+    log.bypass.on_captured();
     log.record(all_producers)
 }
 
@@ -404,10 +461,10 @@ pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
     close_active(io, log).await
 }
 
-/// Releases the active segment's preallocated disk space, unless another task has locked the segment files.
-pub(crate) async fn trim(log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
+/// Like [`close_active`], unless another task has locked the segment files.
+pub(crate) async fn close_unless_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
-    let result = trim_active(log).await;
+    let result = close_active(io, log).await;
     unlock(guard, slots);
     result
 }
@@ -426,30 +483,29 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
     if !log.borrow().deleted {
         trim_active(log).await?;
     }
-    let mut needs_flush = {
-        let log = log.borrow();
-        has_unflushed(&log) && !log.deleted
-    };
-    if planted!(CloseWithoutFlush) {
-        needs_flush = false;
-    }
-    if needs_flush {
-        flush_drained(io, log).await?;
+    if !planted!(CloseWithoutFlush) {
+        flush_locked(io, log, 0).await?;
     }
     let mut log = log.borrow_mut();
+    log.segments.keep_pending_ranges();
     log.segments.close();
     Ok(())
 }
 
-/// Returns true if the log's files or directory may have changes that are not flushed to disk yet. Expiring idle
-/// producers does not count, because it changes none of those files.
-fn has_unflushed(log: &Log) -> bool {
-    let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
-    log.dirty || log.directory_dirty || makes_file || log.bypass.extent_bytes() > 0
+/// Returns true if the log's files or directory have changes that are not flushed to disk yet, apart from up to
+/// `max_pending` offset index entries.
+fn has_unflushed(log: &Log, max_pending: usize) -> bool {
+    let needs_sync = log.segments.active.as_ref().is_some_and(|active| active.needs_sync(max_pending));
+    // A deleted topic's directory name may already belong to another topic.
+    (needs_sync || log.directory_dirty) && !log.deleted
 }
 
-/// Flushes the active segment, its indexes, and the directory if it has new files.
-async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
+/// Flushes the active segment, its indexes, and the directory if it has new files. Up to `max_pending` offset index
+/// entries may remain unwritten. The caller must hold the lock on the log's segment files.
+pub(super) async fn flush_locked(io: &Io, log: &SharedLog, max_pending: usize) -> io::Result<()> {
+    if !has_unflushed(&log.borrow(), max_pending) {
+        return Ok(());
+    }
     let (sync, directory) = {
         let mut log = log.borrow_mut();
         let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
@@ -457,18 +513,17 @@ async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
         if planted!(DirectoryForgottenAfterFullDisk) {
             log.directory_dirty = false;
         }
-        (log.segments.active.as_deref().map(ActiveSegment::prepare_sync), directory)
+        (log.segments.active.as_ref().map(|active| active.prepare_sync(max_pending)), directory)
     };
     let indexes = flush_files(io, sync.as_ref(), directory.as_deref()).await?;
     let mut log = log.borrow_mut();
     log.directory_dirty &= directory.is_none();
-    match (indexes, log.segments.active.as_mut(), &sync) {
-        // The batches are durable, and the index will be rebuilt from them.
-        (IndexWriteOutcome::Failed(error), ..) => log.abandon_segment(&error),
-        // The next checkpoint retries the index write.
-        (IndexWriteOutcome::Deferred, ..) => log.dirty = true,
-        (IndexWriteOutcome::Written, Some(active), Some(sync)) => active.synced(sync),
-        _ => {}
+    if let Some((active, sync)) = log.segments.active.as_mut().zip(sync) {
+        active.synced(&sync, &indexes);
+    }
+    if let IndexWriteOutcome::Failed(error) = indexes {
+        // The batches are durable, and the checkpoint keeps their index entries.
+        log.abandon_segment(&error);
     }
     Ok(())
 }

@@ -149,11 +149,15 @@ pub(crate) enum DirtyList {
     Checkpoint,
     /// The logs that have changed since they were last sampled for the metrics.
     Sample,
+    /// The logs whose undrained batches wait for the log's place in the drain cycle.
+    Aging,
+    /// The logs that wait for a paced drain.
+    DrainDue,
 }
 
 /// One flag for each [`DirtyList`], which is set while the log is in that list.
 #[derive(Default)]
-pub(crate) struct ListMembership([bool; 3]);
+pub(crate) struct ListMembership([bool; 5]);
 
 impl ListMembership {
     pub(crate) fn contains(&self, list: DirtyList) -> bool {
@@ -163,6 +167,11 @@ impl ListMembership {
     /// Sets the flag of `list`. Returns true if it was not set yet; the caller must then add the log to the list.
     pub(crate) fn join(&mut self, list: DirtyList) -> bool {
         !std::mem::replace(&mut self.0[list as usize], true)
+    }
+
+    /// Clears the flag of `list`, from which the caller has removed the log.
+    pub(crate) fn leave(&mut self, list: DirtyList) {
+        self.0[list as usize] = false;
     }
 }
 
@@ -583,14 +592,14 @@ impl Log {
     }
 
     /// Makes future appends bypass the write-ahead journal and go directly to the segment. Returns true if the caller
-    /// must start the writer task, [`super::direct::write_queued`].
+    /// must start a [`super::direct::DirectWriter`].
     ///
     /// Does nothing until the log has a durable record, so that the journal mentions the partition before its directory
     /// exists. If crash recovery found an unknown partition directory, it would conclude that the journal and
     /// checkpoint had been lost.
     pub(crate) fn start_bypass(&mut self) -> bool {
         let starts =
-            !self.bypass.is_active() && self.durable_end_offset > 0 && !self.activities.are_files_locked_for_long();
+            !self.bypass.is_active() && self.durable_end_offset > 0 && !self.activities.is_running(Activity::Move);
         if starts {
             self.bypass.queue = Some(Box::default());
         }
@@ -635,10 +644,10 @@ impl Log {
             set_leader_epoch(bytes, leader_epoch);
         };
         let size = batch.bytes().len();
-        if let Some(queue) = &mut self.bypass.queue {
+        if self.bypass.is_active() {
             let written = self.segments.last().map_or(0, |segment| segment.size);
             let position = written + (self.undrained.bytes() + self.bypass.backlog) as u64;
-            complete(queue.push(journal.arena(), position, base_offset..end_offset, batch.bytes(), received_s));
+            complete(self.bypass.push(journal.arena(), position, base_offset..end_offset, batch.bytes(), received_s));
             self.update_bypass_bytes();
         } else {
             let entry = self.entry(EntryKind::Append, base_offset, end_offset, received_s);
@@ -745,6 +754,7 @@ impl Log {
             return;
         }
         self.undrained.on_drained(bytes);
+        self.bypass.on_state_changed();
         self.forward_copies = 0;
         self.aborted.retain(|aborted| aborted.last_offset >= end);
         self.drained_end_offset = end;
@@ -755,12 +765,12 @@ impl Log {
     /// Returns true if the background storage task must keep checking this log, which it must in any of these cases:
     ///
     /// - Batches are waiting to be written to a segment.
-    /// - A segment write that bypasses the journal is in progress or not yet checkpointed.
+    /// - A segment write that bypasses the journal is in progress.
     /// - Segments are waiting to be deleted.
     /// - The segments cannot be written.
     /// - A compaction or truncation is running.
     pub(crate) fn needs_housekeeping(&self) -> bool {
-        let has_undrained = self.undrained.bytes() > 0 || self.bypass.extent_bytes() > 0 || self.is_roll_requested;
+        let has_undrained = self.undrained.bytes() > 0 || self.is_roll_requested;
         let is_changing =
             self.activities.is_running(Activity::Compact) || self.activities.is_truncating() || self.bypass.is_active();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
@@ -772,8 +782,13 @@ impl Log {
     pub(crate) fn retain_in_list(&mut self, list: DirtyList) -> bool {
         let has_work = match list {
             DirtyList::Housekeeping => self.needs_housekeeping(),
-            DirtyList::Checkpoint => !self.deleted && (self.is_dirty() || self.needs_housekeeping()),
-            DirtyList::Sample => false,
+            // Closing a segment writes its pending index entries, and changes the log's state if that fails.
+            DirtyList::Checkpoint => {
+                let has_pending_ranges =
+                    self.segments.active.as_ref().is_some_and(|active| active.pending_ranges() > 0);
+                !self.deleted && (self.is_dirty() || self.needs_housekeeping() || has_pending_ranges)
+            }
+            DirtyList::Sample | DirtyList::Aging | DirtyList::DrainDue => false,
         };
         self.lists.0[list as usize] = has_work;
         has_work
@@ -880,18 +895,17 @@ impl Log {
     }
 
     /// Updates the log's offsets, indexes and producer state after the batches in `chunks` have been written to the
-    /// active segment.
-    pub(super) fn on_drained(&mut self, chunks: &[Chunk], write: SegmentWrite) {
+    /// active segment. `are_extents` is true if they bypassed the journal.
+    pub(super) fn on_drained(&mut self, chunks: &[Chunk], write: SegmentWrite, are_extents: bool) {
         let end_offset = chunks.last().expect("a segment write must contain at least one batch").end_offset;
-        for chunk in chunks {
-            for batch in batches(&chunk.bytes) {
-                let batch = batch.expect("a journal entry holds whole batches");
-                self.producers.apply_drained(&batch, batch.base_offset());
-            }
+        let aborted = self.advance_drained_end(chunks.iter().map(|chunk| &chunk.bytes[..]), end_offset);
+        let bytes = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
+        if are_extents {
+            self.undrained.sub(bytes);
+        } else {
+            self.undrained.on_drained(bytes);
+            self.bypass.on_state_changed();
         }
-        let count = self.aborted.iter().take_while(|entry| entry.last_offset < end_offset).count();
-        let aborted: Vec<AbortedTransaction> = self.aborted.drain(..count).collect();
-        self.undrained.on_drained(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
         self.forward_copies = 0;
         let active = self.segments.active.as_mut().expect("the active segment is still open after a write");
         active.appended(chunks, write);
@@ -899,13 +913,29 @@ impl Log {
             active.add_aborted(&aborted);
             self.directory_dirty = true;
         }
-        let (segment, index_bytes) = (active.segment, active.index_bytes());
+        let segment = active.segment.clone();
+        let index_bytes = active.index_bytes();
         self.segments.slot.iter_mut().for_each(|slot| slot.set_index_bytes(index_bytes));
+        self.segments.set_last(segment);
+    }
+
+    /// Moves the drained end and its producer state over `runs` of batches, to `end_offset`. Returns the transactions
+    /// that these batches abort.
+    fn advance_drained_end<'a>(
+        &mut self,
+        runs: impl Iterator<Item = &'a [u8]>,
+        end_offset: i64,
+    ) -> Vec<AbortedTransaction> {
+        for batch in runs.flat_map(batches) {
+            let batch = batch.expect("a journal entry holds whole batches");
+            self.producers.apply_drained(&batch, batch.base_offset());
+        }
         assert!(end_offset > self.drained_end_offset, "a segment write must advance the end offset of the segments");
         self.drained_end_offset = end_offset;
         self.check_ends();
-        self.segments.set_last(segment);
         self.dirty = true;
+        let count = self.aborted.iter().take_while(|entry| entry.last_offset < end_offset).count();
+        self.aborted.drain(..count).collect()
     }
 
     /// Stops appending to the last segment because its file has failed.

@@ -487,7 +487,7 @@ fn plan_with(
     select: impl FnOnce(&[ChecksumRange], Option<ChecksumRange>) -> Vec<ChecksumRange>,
 ) -> Option<DiskRead> {
     let at = log.segments.partition_point(|segment| segment.end_offset <= offset);
-    let segment = *log.segments.get(at)?;
+    let segment = log.segments.get(at)?.clone();
     // If the open active segment is unavailable, the read uses the log's segment list instead.
     let active = log.segments.active.as_ref().filter(|active| active.segment.base_offset == segment.base_offset);
     let active =

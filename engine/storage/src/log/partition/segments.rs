@@ -53,6 +53,13 @@ impl Segments {
         (self.active, self.slot) = (None, None);
     }
 
+    /// Keeps the active segment's unwritten index entries in the list, before the segment is closed.
+    pub(super) fn keep_pending_ranges(&mut self) {
+        if let Some(segment) = self.active.as_ref().map(|active| active.with_pending_ranges()) {
+            self.set_last(segment);
+        }
+    }
+
     /// Returns true if no durable checkpoint lists a segment that the log has dropped.
     pub(super) fn are_removals_checkpointed(&self) -> bool {
         self.outdated == Outdated::No
@@ -64,7 +71,11 @@ impl Segments {
         if self.outdated == Outdated::Yes {
             self.outdated = Outdated::UntilCheckpoint;
         }
-        self.list.clone()
+        let mut list = self.list.clone();
+        if let Some((last, active)) = list.last_mut().zip(self.active.as_ref()) {
+            *last = active.with_pending_ranges();
+        }
+        list
     }
 
     /// Notes that a checkpoint of the segment list has become durable. The files of segments removed before that
@@ -94,7 +105,7 @@ impl Segments {
     /// Replaces the segments `old`, which start at index `at`, with `new`. If `new` is `None`, removes them.
     pub(super) fn replace(&mut self, at: usize, old: &[Segment], mut new: Option<Segment>) {
         if planted!(OlderGenerationSurvives) {
-            new = old.first().copied();
+            new = old.first().cloned();
         }
         self.list.splice(at..at + old.len(), new);
         self.outdated = Outdated::Yes;
@@ -167,14 +178,14 @@ impl Segments {
 
     /// Appends a newly created segment and makes it the active one.
     pub(super) fn push_active(&mut self, active: ActiveSegment) {
-        self.list.push(active.segment);
+        self.list.push(active.segment.clone());
         self.active = Some(Box::new(active));
     }
 
     /// Installs `active` as the segment that receives appends. Call this after reopening the files of the log's last
     /// segment.
     pub(super) fn reopened(&mut self, active: ActiveSegment) {
-        self.set_last(active.segment);
+        self.set_last(active.segment.clone());
         self.active = Some(Box::new(active));
     }
 
@@ -186,11 +197,12 @@ impl Segments {
 
     /// Gives up on the last segment after a file error, so that appends continue in a new segment.
     ///
-    /// The segment is marked read-only as it is, without truncating it or completing its index. Its readable parts are
+    /// The segment is marked read-only as it is, without truncating it or completing its index file. Its readable parts are
     /// still served, and the rest is reported as corrupt.
     pub(super) fn abandon_last(&mut self, partition: &str, reason: &io::Error) {
+        self.keep_pending_ranges();
         self.active = None;
-        let Some(last) = self.list.last().copied() else { return };
+        let Some(last) = self.list.last().cloned() else { return };
         tracing::error!(
             %partition,
             segment = last.base_offset,

@@ -10,7 +10,8 @@ use bytes::{Buf, BufMut, Bytes};
 use super::Segment;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
+use crate::io::{File, Io, OpenMode};
+use crate::limits::DISK_READ_BYTES;
 use crate::record::crc;
 
 /// The location of record batches in a segment file. Batches can be written directly to their segment instead of
@@ -51,33 +52,72 @@ impl Extent {
         })
     }
 
-    /// Reads the batches at this segment location from the partition directory `dir`. Returns `None` if they are
-    /// missing or corrupt; the caller logs that loss.
+    /// Returns the byte position just after the last batch.
+    pub(in crate::log) fn end_position(&self) -> u64 {
+        self.position.saturating_add(self.length.into())
+    }
+
+    /// Reads and verifies this extent alone. See [`ExtentReader::read`].
     pub(crate) async fn read(&self, io: &Io, dir: &Path, partition: &str) -> io::Result<Option<Bytes>> {
-        let path = Segment::new(self.segment).log_path(dir);
-        let file = match io.open(&path, OpenMode::Read).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        ExtentReader::new(io, dir, partition).read(self, 0).await
+    }
+}
+
+/// Reads the extents of one partition in file order, with one disk read for many of them.
+pub(in crate::log) struct ExtentReader<'a> {
+    io: &'a Io,
+    dir: &'a Path,
+    partition: &'a str,
+    /// The base offset of the segment that was read last, and its file unless that could not be opened.
+    segment: Option<(i64, Option<File>)>,
+    /// The position and the bytes of the last read from that file.
+    window: (u64, Bytes),
+}
+
+impl<'a> ExtentReader<'a> {
+    /// Creates a reader for the partition directory `dir`. `partition` is the name for log messages.
+    pub(in crate::log) fn new(io: &'a Io, dir: &'a Path, partition: &'a str) -> ExtentReader<'a> {
+        ExtentReader { io, dir, partition, segment: None, window: (0, Bytes::new()) }
+    }
+
+    /// Returns the batches of `extent`, or `None` if they are missing or corrupt; the caller logs that loss. Reads ahead
+    /// no further than the file position `limit`.
+    pub(in crate::log) async fn read(&mut self, extent: &Extent, limit: u64) -> io::Result<Option<Bytes>> {
+        if self.segment.as_ref().is_none_or(|(base_offset, _)| *base_offset != extent.segment) {
+            self.segment = None;
+            self.segment = Some((extent.segment, self.open(extent).await?));
+            self.window = (0, Bytes::new());
+        }
+        let Some((_, Some(file))) = &self.segment else { return Ok(None) };
+        if extent.position < self.window.0 || extent.end_position() > self.window.0 + self.window.1.len() as u64 {
+            let start = extent.position - extent.position % BLOCK as u64;
+            let end = limit.min(start.saturating_add(DISK_READ_BYTES as u64)).max(extent.end_position());
+            self.window.1 = Bytes::new();
+            // Unreadable blocks are returned as zeros and fail the CRC check.
+            let (bytes, _) = file.read_skipping_bad_blocks(self.io, start, round_up((end - start) as usize)).await?;
+            self.window = (start, bytes.freeze());
+        }
+        let (start, bytes) = &self.window;
+        let from = (extent.position - start) as usize;
+        let to = from + extent.length as usize;
+        let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
+        Ok(found.filter(|bytes| crc::of(bytes) == extent.crc || planted!(NoCrcAtRecovery)))
+    }
+
+    async fn open(&self, extent: &Extent) -> io::Result<Option<File>> {
+        match self.io.open(&Segment::new(extent.segment).log_path(self.dir), OpenMode::Read).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if DiskFault::is_file_error(&error) => {
                 tracing::error!(
-                    %partition,
-                    extent = ?self,
+                    partition = %self.partition,
+                    ?extent,
                     "cannot open a segment file during startup recovery ({error}), so this replica has lost record \
                      batches. They cannot be restored from the journal (write-ahead log), because they were written \
                      only to the segment file (see --journal-bypass)"
                 );
-                return Ok(None);
+                Ok(None)
             }
-            file => file?,
-        };
-        let start = self.position - self.position % BLOCK as u64;
-        let from = (self.position - start) as usize;
-        let to = from + self.length as usize;
-        // Unreadable blocks are returned as zeros and fail the CRC check.
-        let bytes = file.read_skipping_bad_blocks(io, start, round_up(to)).await?.0.freeze();
-        let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
-        if planted!(NoCrcAtRecovery) && found.is_some() {
-            return Ok(found);
+            file => file.map(Some),
         }
-        Ok(found.filter(|bytes| crc::of(bytes) == self.crc))
     }
 }

@@ -62,7 +62,7 @@ pub(super) async fn load_or_rebuild_index(
     Ok((ranges, false))
 }
 
-/// Reads the entries of a segment's index file, with `None` for each corrupt entry.
+/// Reads the entries of a segment's index file and adds its pending ones, with `None` for each corrupt entry.
 pub(in crate::log) async fn read_index(
     io: &Io,
     dir: &Path,
@@ -71,18 +71,18 @@ pub(in crate::log) async fn read_index(
     if segment.ranges == 0 {
         return Ok(Vec::new());
     }
-    let wanted = segment.ranges as usize * ENTRY_BYTES;
+    let wanted = segment.ranges_in_file() * ENTRY_BYTES;
     let read = match io.open(&segment.index_path(dir), OpenMode::Read).await {
-        Ok(file) => file.read_skipping_bad_blocks(io, 0, round_up(wanted)).await?.0.to_vec(),
-        Err(error) if DiskFault::is_file_error(&error) => Vec::new(),
-        Err(error) => return Err(error),
+        Ok(file) if wanted > 0 => file.read_skipping_bad_blocks(io, 0, round_up(wanted)).await?.0.to_vec(),
+        Err(error) if !DiskFault::is_file_error(&error) => return Err(error),
+        _ => Vec::new(),
     };
     // A single `None` represents all entries beyond the end of the file.
-    let entries = (segment.ranges as usize).min(read.len() / ENTRY_BYTES + 1);
-    let mut ranges = Vec::with_capacity(entries);
+    let entries = segment.ranges_in_file().min(read.len() / ENTRY_BYTES + 1);
+    let in_file = (0..entries).map(|index| read.get(index * ENTRY_BYTES..).and_then(ChecksumRange::decode));
+    let mut ranges = Vec::with_capacity(entries + segment.pending().len());
     let (mut position, mut offset) = (0, segment.base_offset);
-    for index in 0..entries {
-        let entry = read.get(index * ENTRY_BYTES..).and_then(ChecksumRange::decode);
+    for entry in in_file.chain(segment.pending().iter().copied().map(Some)) {
         // Entries from a misdirected write can have valid checksums, so check that they fit this segment.
         let entry = entry.filter(|range| range.position >= position && range.end_position() <= segment.size);
         let entry = entry.filter(|range| range.base_offset >= offset && range.end_offset <= segment.end_offset);

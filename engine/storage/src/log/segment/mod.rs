@@ -9,6 +9,7 @@
 //! segment is sealed, meaning closed to appends, its file is truncated to its exact length.
 
 pub(crate) mod chunk;
+pub(crate) mod extension;
 pub(crate) mod extent;
 mod index_loading;
 pub mod offset_index;
@@ -21,6 +22,7 @@ use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -57,9 +59,10 @@ const HAS_OPEN_RANGE: u8 = 2;
 const NO_PRODUCERS: u8 = 4;
 const HAS_PRODUCERS: u8 = 8;
 const HAS_EXCESS: u8 = 16;
+const HAS_PENDING_RANGES: u8 = 32;
 
 /// A segment's metadata, which is stored in checkpoints and available without opening its files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
     /// The first offset that the segment covers, which its files are named after.
     pub base_offset: i64,
@@ -78,9 +81,12 @@ pub struct Segment {
     /// The earliest delete horizon of the segment's tombstones and markers, in milliseconds since the Unix epoch;
     /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
-    /// The number of entries in the segment's offset index file. Each entry describes one range of consecutive batches
-    /// and holds their CRC.
+    /// The number of finished entries in the segment's offset index. Each entry describes one range of consecutive
+    /// batches and holds their CRC.
     pub ranges: u32,
+    /// The last of those entries, if the index file may not have them. A checkpoint stores a few entries to save a flush
+    /// of that file. `None` in the metadata of an open segment, whose index is in memory.
+    pub pending_ranges: Option<Arc<[ChecksumRange]>>,
     /// The offset index entry for the segment's newest range of batches, which appends are still extending. `None` if
     /// all entries are finished.
     ///
@@ -130,6 +136,7 @@ impl Segment {
             received_s: 0,
             horizon_ms: i64::MAX,
             ranges: 0,
+            pending_ranges: None,
             open_range: None,
             aborted: 0,
             aborted_crc: 0,
@@ -166,6 +173,48 @@ impl Segment {
         dir.join(self.name().file("producers"))
     }
 
+    /// Returns the finished index entries that the index file may not have, oldest first.
+    pub fn pending(&self) -> &[ChecksumRange] {
+        self.pending_ranges.as_deref().unwrap_or_default()
+    }
+
+    /// Sets [`Segment::pending_ranges`].
+    pub(in crate::log) fn set_pending(&mut self, pending: &[ChecksumRange]) {
+        self.pending_ranges = (!pending.is_empty()).then(|| pending.into());
+    }
+
+    /// Returns the number of index entries that are durable in the index file.
+    pub(in crate::log) fn ranges_in_file(&self) -> usize {
+        self.ranges as usize - self.pending().len()
+    }
+
+    /// Adds `batch` to the end of the segment. Returns the index entry that this finishes, if any.
+    fn add_batch(&mut self, batch: &BatchView<'_>, received_s: u32) -> Option<ChecksumRange> {
+        if self.size == 0 {
+            self.first_timestamp = roll_timestamp(batch, received_s);
+        }
+        let max_timestamp = batch.max_timestamp();
+        // A range also covers any compaction gap before its batches, because an uncovered offset means corruption.
+        let base_offset = if self.generation > 0 { self.end_offset } else { batch.base_offset() };
+        let finished = self.open_range.take_if(|range| {
+            range.end_offset != base_offset || range.length as usize + batch.total_size() > CHECKSUM_RANGE_BYTES
+        });
+        let range = self.open_range.unwrap_or(ChecksumRange {
+            base_offset,
+            end_offset: base_offset,
+            position: self.size,
+            length: 0,
+            crc: 0,
+            max_timestamp,
+        });
+        self.open_range = Some(range.extended(batch));
+        self.size += batch.total_size() as u64;
+        self.end_offset = batch.last_offset() + 1;
+        self.max_timestamp = self.max_timestamp.max(max_timestamp);
+        self.received_s = self.received_s.max(received_s);
+        finished
+    }
+
     fn end_of_closed_ranges(&self) -> u64 {
         self.open_range.map_or(self.size, |range| range.position)
     }
@@ -189,12 +238,17 @@ impl Segment {
         };
         let flag_if = |holds: bool, flag: u8| if holds { flag } else { 0 };
         let own = flag_if(self.sealed, IS_SEALED) | flag_if(self.open_range.is_some(), HAS_OPEN_RANGE);
-        out.put_u8(own | flag_if(self.has_excess, HAS_EXCESS) | producers);
+        let pending = flag_if(self.pending_ranges.is_some(), HAS_PENDING_RANGES);
+        out.put_u8(own | flag_if(self.has_excess, HAS_EXCESS) | producers | pending);
         if let Some(range) = &self.open_range {
             range.encode(out);
         }
         if let SavedProducers::InFile(crc) = self.producers {
             out.put_u32_le(crc);
+        }
+        if let Some(pending) = &self.pending_ranges {
+            out.put_u32_le(pending.len() as u32);
+            pending.iter().for_each(|range| range.encode(out));
         }
     }
 
@@ -214,15 +268,19 @@ impl Segment {
         segment.aborted_crc = bytes.try_get_u32_le().ok()?;
         let flags = bytes.try_get_u8().ok()?;
         (segment.sealed, segment.has_excess) = (flags & IS_SEALED != 0, flags & HAS_EXCESS != 0);
+        let range = |bytes: &mut &[u8]| ChecksumRange::decode_unchecked(bytes).inspect(|_| bytes.advance(ENTRY_BYTES));
         if flags & HAS_OPEN_RANGE != 0 {
-            segment.open_range = Some(ChecksumRange::decode_unchecked(bytes)?);
-            bytes.advance(ENTRY_BYTES);
+            segment.open_range = Some(range(bytes)?);
         }
         segment.producers = match flags & (NO_PRODUCERS | HAS_PRODUCERS) {
             0 => SavedProducers::NotSaved,
             NO_PRODUCERS => SavedProducers::None,
             _ => SavedProducers::InFile(bytes.try_get_u32_le().ok()?),
         };
+        if flags & HAS_PENDING_RANGES != 0 {
+            let count = bytes.try_get_u32_le().ok()?;
+            segment.set_pending(&(0..count).map(|_| range(bytes)).collect::<Option<Vec<_>>>()?);
+        }
         Some(segment)
     }
 
@@ -236,6 +294,8 @@ impl Segment {
             && is_plausible_count(self.end_offset)
             && self.size <= MAX_PLAUSIBLE_BYTES
             && self.open_range.is_none_or(is_within)
+            && self.pending().len() <= self.ranges as usize
+            && self.pending().iter().copied().all(is_within)
     }
 }
 
@@ -285,8 +345,10 @@ pub(crate) struct ActiveSegment {
     dir: PathBuf,
     file: File,
     index: File,
-    /// The number of index entries already written to the index file.
+    /// The number of index entries that are durable in the index file.
     indexed: usize,
+    /// True if all batches in the segment file are durable.
+    is_flushed: bool,
     /// The number of `aborted` entries already written to the transaction index file.
     aborted_written: usize,
     /// A copy of the data in the segment file's last, partly filled disk block. Writes cover whole blocks, so the next
@@ -308,6 +370,7 @@ impl ActiveSegment {
             file,
             index,
             indexed: 0,
+            is_flushed: false,
             aborted_written: 0,
             partial: Vec::new(),
             allocated: 0,
@@ -319,7 +382,7 @@ impl ActiveSegment {
     /// `segments` lists all of the log's segments. The earlier ones are needed only if the index of aborted
     /// transactions has to be rebuilt.
     pub(crate) async fn reopen(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<ActiveSegment> {
-        let mut segment = *segments.last().expect("the log has a segment to reopen");
+        let mut segment = segments.last().expect("the log has a segment to reopen").clone();
         let (file, index) = open_files(io, dir, &segment, OpenMode::ReadWrite).await?;
         let (ranges, is_index_intact) = load_or_rebuild_index(io, dir, &segment).await?;
         let LoadedTransactions { entries: aborted, in_file } =
@@ -328,8 +391,11 @@ impl ActiveSegment {
         let aborted_written = if in_file { aborted.len() } else { 0 };
         (segment.aborted, segment.aborted_crc) = (aborted.len() as u32, transaction_index::checksum(0, &aborted));
         let (partial, intact) = load_last_block(&file, &segment).await?;
-        let indexed = if is_index_intact { ranges.len() } else { 0 };
+        let indexed = if is_index_intact { segment.ranges_in_file() } else { 0 };
+        segment.pending_ranges = None;
         let mut active = ActiveSegment {
+            allocated: segment.size,
+            is_flushed: true,
             segment,
             ranges,
             aborted,
@@ -340,7 +406,6 @@ impl ActiveSegment {
             index,
             indexed,
             partial,
-            allocated: segment.size,
         };
         if !intact {
             // Confine the corruption to its checksum range: new batches start another one.
@@ -379,6 +444,7 @@ impl ActiveSegment {
             added: size..position + len as u64,
             partial: content.partial_block(len),
             content,
+            is_durable: Cell::new(false),
         }
     }
 
@@ -413,42 +479,35 @@ impl ActiveSegment {
     /// Updates the segment's metadata and in-memory index after `write` has completed.
     pub(crate) fn appended(&mut self, chunks: &[Chunk], write: SegmentWrite) {
         assert_eq!(write.added.start, self.segment.size, "a segment write must continue at the end of the segment");
-        (self.allocated, self.partial) = (write.allocated(), write.partial);
+        self.is_flushed &= write.is_durable.get();
+        self.allocated = write.allocated();
+        self.partial = write.partial;
         for chunk in chunks {
-            self.segment.received_s = self.segment.received_s.max(chunk.received_s);
             for batch in batches(&chunk.bytes) {
-                self.index_batch(&batch.expect("a journal entry holds whole batches"), chunk.received_s);
+                let batch = batch.expect("a journal entry holds whole batches");
+                self.ranges.extend(self.segment.add_batch(&batch, chunk.received_s));
             }
         }
+        self.segment.ranges = self.ranges.len() as u32;
     }
 
-    fn index_batch(&mut self, batch: &BatchView<'_>, received_s: u32) {
-        let segment = &mut self.segment;
-        if segment.size == 0 {
-            segment.first_timestamp = roll_timestamp(batch, received_s);
+    /// Returns the segment's metadata with the index entries that its index file does not have yet.
+    pub(crate) fn with_pending_ranges(&self) -> Segment {
+        let mut segment = Segment { ranges: self.ranges.len() as u32, ..self.segment.clone() };
+        if !planted!(IndexEntriesNotCheckpointed) {
+            segment.set_pending(&self.ranges[self.indexed..]);
         }
-        let (end_offset, max_timestamp) = (batch.last_offset() + 1, batch.max_timestamp());
-        // A range also covers any compaction gap before its batches, because an uncovered offset means corruption.
-        let base_offset = if segment.generation > 0 { segment.end_offset } else { batch.base_offset() };
-        let contiguous = segment.open_range.is_some_and(|range| range.end_offset == base_offset);
-        if !contiguous
-            || segment.open_range.is_some_and(|range| range.length as usize + batch.total_size() > CHECKSUM_RANGE_BYTES)
-        {
-            self.close_range();
-        }
-        let segment = &mut self.segment;
-        let range = segment.open_range.unwrap_or(ChecksumRange {
-            base_offset,
-            end_offset: base_offset,
-            position: segment.size,
-            length: 0,
-            crc: 0,
-            max_timestamp,
-        });
-        segment.open_range = Some(range.extended(batch));
-        segment.size += batch.total_size() as u64;
-        segment.end_offset = end_offset;
-        segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
+        segment
+    }
+
+    /// Returns the number of finished index entries that the index file does not have yet.
+    pub(crate) fn pending_ranges(&self) -> usize {
+        self.ranges.len() - self.indexed
+    }
+
+    /// Returns true if a sync is needed before a checkpoint may list the segment with at most `max_pending` index entries.
+    pub(crate) fn needs_sync(&self, max_pending: usize) -> bool {
+        !self.is_flushed || self.has_unwritten() || self.pending_ranges() > max_pending
     }
 
     /// Updates the in-memory copy of the segment's last disk block, after corruption in the file was repaired by
@@ -505,18 +564,31 @@ impl ActiveSegment {
         self.aborted_written < self.aborted.len()
     }
 
-    /// Prepares a flush of the segment, which the caller then runs. It covers the batches written so far, the finished
-    /// offset index entries and the index of aborted transactions.
-    pub(crate) fn prepare_sync(&self) -> SegmentSync {
+    /// Prepares a flush of the segment, which the caller then runs. It covers the batches written so far and the index of
+    /// aborted transactions. It covers the finished offset index entries if more than `max_pending` are unwritten.
+    pub(crate) fn prepare_sync(&self, max_pending: usize) -> SegmentSync {
+        let writes_index = self.pending_ranges() > max_pending;
         SegmentSync {
+            io: self.io.clone(),
             file: self.file.clone(),
+            flushes_batches: !self.is_flushed,
             index: self.index.clone(),
-            entries: self.index_write(),
-            ranges: self.ranges.len(),
+            entries: writes_index.then(|| self.index_write()),
+            ranges: if writes_index { self.ranges.len() } else { self.indexed },
             transactions: self.transactions_write(false),
             aborted: self.aborted.len(),
             truncate_to: None,
         }
+    }
+
+    /// Like [`Self::prepare_sync`] for the offset index alone. Returns `None` if there is nothing to write.
+    pub(crate) fn prepare_index_sync(&self, max_pending: usize) -> Option<SegmentSync> {
+        (self.pending_ranges() > max_pending).then(|| SegmentSync {
+            flushes_batches: false,
+            transactions: None,
+            aborted: self.aborted_written,
+            ..self.prepare_sync(max_pending)
+        })
     }
 
     fn transactions_write(&self, complete: bool) -> Option<IndexWrite> {
@@ -527,17 +599,14 @@ impl ActiveSegment {
         Some(IndexWrite::new(&self.io, path, &self.aborted, self.aborted_written, complete))
     }
 
-    fn index_write(&self) -> Option<(u64, Bytes)> {
-        if self.indexed == self.ranges.len() {
-            return None;
-        }
+    fn index_write(&self) -> (u64, Bytes) {
         let position = round_down(self.indexed * ENTRY_BYTES);
         let first = position / ENTRY_BYTES;
         let mut entries = Vec::with_capacity((self.ranges.len() - first) * ENTRY_BYTES);
         self.ranges[first..].iter().for_each(|range| range.encode(&mut entries));
         let mut buffer = Buffer::copy_of(&entries[position - first * ENTRY_BYTES..]);
         buffer.pad_to_block();
-        Some((position as u64, buffer.freeze()))
+        (position as u64, buffer.freeze())
     }
 
     /// Returns true if the next sync creates the transaction index file, so that the directory must be synced too.
@@ -545,10 +614,13 @@ impl ActiveSegment {
         self.aborted_written == 0 && !self.aborted.is_empty()
     }
 
-    /// Records that the flush `sync` has completed, so that the index entries it wrote count as being on disk.
-    pub(crate) fn synced(&mut self, sync: &SegmentSync) {
-        self.indexed = sync.ranges;
-        self.aborted_written = sync.aborted;
+    /// Records that the flush `sync` has completed with `outcome`. No batch may have been appended since it was prepared.
+    pub(crate) fn synced(&mut self, sync: &SegmentSync, outcome: &IndexWriteOutcome) {
+        self.is_flushed |= sync.flushes_batches;
+        if matches!(outcome, IndexWriteOutcome::Written) {
+            self.indexed = sync.ranges;
+            self.aborted_written = sync.aborted;
+        }
     }
 
     /// Prepares the last flush of a segment that is being rolled. The flush also truncates the files to their exact
@@ -556,7 +628,8 @@ impl ActiveSegment {
     pub(crate) fn prepare_seal(&mut self) -> SegmentSync {
         self.close_range();
         let truncate_to = Some((self.segment.size, (self.ranges.len() * ENTRY_BYTES) as u64));
-        SegmentSync { truncate_to, transactions: self.transactions_write(true), ..self.prepare_sync() }
+        let transactions = self.transactions_write(true);
+        SegmentSync { truncate_to, transactions, flushes_batches: true, ..self.prepare_sync(0) }
     }
 
     /// Prepares to release the unused, preallocated space at the end of the segment file, which also makes the file
@@ -625,6 +698,8 @@ pub(crate) struct SegmentWrite {
     added: Range<u64>,
     content: WriteContent,
     partial: Vec<u8>,
+    /// True once [`SegmentWrite::run_durable`] has succeeded.
+    is_durable: Cell<bool>,
 }
 
 impl SegmentWrite {
@@ -661,6 +736,7 @@ impl SegmentWrite {
         for (start, piece) in self.content.pieces() {
             self.write_durably(self.position + start, piece).await?;
         }
+        self.is_durable.set(true);
         Ok(())
     }
 
@@ -683,8 +759,8 @@ impl SegmentWrite {
     }
 }
 
-/// The outcome of writing a segment's index files during a flush. A failure loses no data, because the indexes can be
-/// rebuilt from the batches.
+/// The outcome of writing a segment's index files during a flush. A failure loses no data: a checkpoint stores the
+/// offset index entries, and the transaction index can be rebuilt from the batches.
 pub(crate) enum IndexWriteOutcome {
     /// The indexes are up to date on disk.
     Written,
@@ -696,7 +772,9 @@ pub(crate) enum IndexWriteOutcome {
 
 /// A prepared segment flush. It does not borrow the segment, so reads can continue while it runs.
 pub(crate) struct SegmentSync {
+    io: Io,
     file: File,
+    flushes_batches: bool,
     index: File,
     entries: Option<(u64, Bytes)>,
     ranges: usize,
@@ -719,8 +797,13 @@ impl SegmentSync {
             }
             result => result.map(|()| IndexWriteOutcome::Written)?,
         };
-        self.file.sync().await?;
+        let flushes = &self.io.stats().housekeeping.segment_flushes;
+        if self.flushes_batches {
+            flushes.add(1);
+            self.file.sync().await?;
+        }
         if matches!(indexes, IndexWriteOutcome::Written) && (self.entries.is_some() || self.truncate_to.is_some()) {
+            flushes.add(1);
             self.index.sync().await?;
         }
         Ok(indexes)

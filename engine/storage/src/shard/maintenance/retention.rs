@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use crate::io::YieldBudget;
 use crate::shard::context::{ShardContext, logs};
+use crate::shard::storage::LogStore;
 use crate::shard::storage::housekeeping::Housekeeper;
 
 /// Upper limit on the stability period: how long the wall clock must run without a jump before the broker trusts it.
@@ -25,12 +26,17 @@ const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.
 pub(crate) struct RetentionEnforcer {
     context: Rc<ShardContext>,
+    store: Rc<LogStore>,
     housekeeper: Rc<Housekeeper>,
 }
 
 impl RetentionEnforcer {
-    pub(crate) fn new(context: &Rc<ShardContext>, housekeeper: &Rc<Housekeeper>) -> RetentionEnforcer {
-        RetentionEnforcer { context: context.clone(), housekeeper: housekeeper.clone() }
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        housekeeper: &Rc<Housekeeper>,
+    ) -> RetentionEnforcer {
+        RetentionEnforcer { context: context.clone(), store: store.clone(), housekeeper: housekeeper.clone() }
     }
 
     /// The retention task. Checks all logs periodically until the shard shuts down.
@@ -57,7 +63,7 @@ impl RetentionEnforcer {
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));
-                self.housekeeper.apply_retention(&log, now_ms);
+                self.store.apply_retention(&self.context, &log, now_ms);
             }
             self.context.steady_clock.on_corrected();
             if now_ms.is_some() && !self.context.is_shutting_down() {

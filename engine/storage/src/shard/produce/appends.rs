@@ -5,7 +5,6 @@
 
 use std::rc::Rc;
 
-use crate::limits::DRAIN_BYTES;
 use crate::log::journal::commit_group::EntryKind;
 use crate::protocol::ErrorCode;
 use crate::record::{Rejected, Validated};
@@ -136,12 +135,11 @@ impl Shard {
                 self.store.dirty_logs.mark_dirty(&partition.log, &mut log);
                 if let Some(block) = extent_block {
                     self.store.tails.cache_buffer(&bytes, block, vec![(entry.id, entry.end_offset)]);
-                    if self.journal_bypass.record_bypassed(bytes.len() as u64) {
-                        self.housekeeper.wake();
-                    }
+                    self.journal_bypass.record_bypassed(bytes.len() as u64);
                 }
                 if entry.kind == EntryKind::LogStart {
                     self.store.log_start_advanced.notify();
+                    self.housekeeper.wake();
                     touched.extend(self.cluster.is_some().then_some(entry.id));
                 }
                 if matches!(entry.kind, EntryKind::LogStart | EntryKind::Truncate) {
@@ -150,10 +148,8 @@ impl Shard {
                 if log.is_compacted() {
                     self.compactor.record_dirtied(bytes.len() as u64);
                 }
-                if extent_block.is_none() && log.undrained_bytes() >= DRAIN_BYTES {
-                    self.housekeeper.wake();
-                }
                 if entry.kind == EntryKind::Append {
+                    self.housekeeper.schedule_drain(&mut log);
                     cached.push((entry.id, entry.end_offset));
                 }
                 touched.push(entry.id);
@@ -171,9 +167,7 @@ impl Shard {
             drop(partitions);
             let block = durable.group.block.expect("a commit group is built in an arena block");
             self.store.tails.cache_buffer(&durable.group.bytes, block, cached);
-            if self.store.tails.undrained_total().waiting() > self.store.tails.current_undrained_limit() / 2 {
-                self.housekeeper.wake();
-            }
+            self.housekeeper.on_commit_group(durable.file_sequence);
             self.store.tails.evict_after_growth(cached_before);
             self.context.journal.notify_applied();
         }

@@ -1,20 +1,24 @@
 //! Carries recovered records over into the new journal (write-ahead log) at startup, which is called *adoption*.
 //!
-//! Each startup begins new journal files. Records that are not yet part of their partition's segments are copied into
-//! them, so that the old files can be reused.
+//! Each startup begins new journal files. Records that are only in the old files are copied into them, so that the old
+//! files can be reused. Records that bypassed the journal are verified, and stay in their segments.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::zip;
 
 use super::LogStore;
 use crate::io::LocalFuture;
 use crate::log::journal::commit_group::Entry;
 use crate::log::maintenance::truncation;
-use crate::log::partition::directory;
+use crate::log::partition::direct::replay::{replay_in_place, steps_in_place};
+use crate::log::partition::{SharedLog, directory};
 use crate::log::recovery::ReplayStep;
 use crate::log::segment::chunk::batches_in;
 use crate::log::{Log, PartitionId};
@@ -39,32 +43,67 @@ impl Adopter {
         Adopter { context: context.clone(), store: store.clone() }
     }
 
-    /// Restores (adopts) at startup the changes to partition `id` that were recovered from the previous run's
-    /// write-ahead log and are not in segments yet.
+    /// Applies at startup the changes that were recovered from the previous run's journals to their logs, which must all
+    /// have been restored.
     ///
-    /// Each of `pieces` appends batches, truncates the log or marks offsets as corrupt. Appended batches are copied
-    /// into this run's write-ahead log.
-    pub fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> LocalFuture<'_, io::Result<()>> {
-        Box::pin(self.replay(id, pieces))
+    /// Each step appends batches, truncates the log or marks offsets as corrupt.
+    ///
+    /// # Errors
+    /// On a disk failure, or if the new journal has no space.
+    pub fn adopt(&self, logs: Vec<(PartitionId, Vec<ReplayStep>)>) -> LocalFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let (with_extents, mut rest): (VecDeque<_>, VecDeque<_>) =
+                logs.into_iter().partition(|(_, steps)| steps_in_place(steps) > 0);
+            let queue = RefCell::new(with_extents);
+            let verified = RefCell::new(Vec::new());
+            let next = || queue.borrow_mut().pop_front();
+            let verify = || async {
+                while let Some((id, mut steps)) = next() {
+                    self.verify_extents(id, &mut steps).await.inspect_err(|_| queue.borrow_mut().clear())?;
+                    verified.borrow_mut().push((id, steps));
+                }
+                Ok(())
+            };
+            let mut all: LocalFuture<'_, io::Result<()>> = Box::pin(verify());
+            for _ in 1..self.store.descriptors.drains {
+                all = Box::pin(async {
+                    let (others, own) = zip(all, verify()).await;
+                    others.and(own)
+                });
+            }
+            all.await?;
+            rest.extend(verified.take());
+            for (id, steps) in rest {
+                self.replay(id, steps).await?;
+            }
+            Ok(())
+        })
+    }
+
+    async fn verify_extents(&self, id: PartitionId, steps: &mut Vec<ReplayStep>) -> io::Result<()> {
+        let largest = steps.iter().filter(|step| matches!(step, ReplayStep::Extent(..))).map(bytes_of).max();
+        let _turn = self.wait_for_turn(largest.unwrap_or(0)).await;
+        let log = self.log(id);
+        self.report_lost(id, &replay_in_place(&self.context.io, &log, steps).await?);
+        self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
+        Ok(())
+    }
+
+    fn log(&self, id: PartitionId) -> SharedLog {
+        let partitions = self.context.partitions.borrow();
+        partitions.get(&id).expect("a partition must exist before its recovered records are replayed").log.clone()
     }
 
     async fn replay(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         let mut lost = Vec::new();
         for piece in pieces {
-            let _turn = self.wait_for_turn(&piece).await;
+            let _turn = self.wait_for_turn(bytes_of(&piece)).await;
             match piece {
                 ReplayStep::Truncate(at) => self.adopt_truncation(id, at).await?,
                 ReplayStep::Corrupt(end) => lost.push(self.adopt_corruption(id, end).await),
                 ReplayStep::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
                 ReplayStep::Extent(entry, extent) => {
-                    let log = self
-                        .context
-                        .partitions
-                        .borrow()
-                        .get(&id)
-                        .expect("a partition must exist before its recovered records are replayed")
-                        .log
-                        .clone();
+                    let log = self.log(id);
                     // Check that the directory belongs to this partition. Otherwise the batches would not be found and
                     // would be permanently marked as lost.
                     directory::check_ownership(&self.context.io, &log).await?;
@@ -82,25 +121,24 @@ impl Adopter {
                 break;
             }
         }
+        self.report_lost(id, &lost);
+        Ok(())
+    }
+
+    fn report_lost(&self, id: PartitionId, lost: &[Range<i64>]) {
         if !lost.is_empty() {
             tracing::error!(
                 partition = %self.context.partition_name(id),
-                offsets = %format_ranges(&lost),
+                offsets = %format_ranges(lost),
                 "this broker has lost the records at these offsets: startup recovery could not read them from disk. \
                  Either the write-ahead journal is corrupt, or their segment file is corrupt or missing"
             );
         }
-        Ok(())
     }
 
-    /// Waits for the memory to hold the batches of `piece` twice, if they are oversized.
-    async fn wait_for_turn(&self, piece: &ReplayStep) -> Option<Permit> {
+    /// Waits for the memory to hold a batch of `bytes` twice, if it is oversized.
+    async fn wait_for_turn(&self, bytes: usize) -> Option<Permit> {
         let budget = &self.context.memory_budget;
-        let bytes = match piece {
-            ReplayStep::Bytes(_, bytes) => bytes.len(),
-            ReplayStep::Extent(_, extent) => extent.length as usize,
-            ReplayStep::Truncate(_) | ReplayStep::Corrupt(_) => 0,
-        };
         if bytes <= budget.oversized_bytes() {
             return None;
         }
@@ -114,14 +152,7 @@ impl Adopter {
     /// Replays at startup a truncation of the partition's log to offset `at`. The truncation was recovered from the
     /// write-ahead log, and the last checkpoint does not include it.
     async fn adopt_truncation(&self, id: PartitionId, at: i64) -> io::Result<()> {
-        let log = self
-            .context
-            .partitions
-            .borrow()
-            .get(&id)
-            .expect("a partition must exist before its recovered truncation is replayed")
-            .log
-            .clone();
+        let log = self.log(id);
         truncation::replay_truncation(&self.context.io, &self.store.open_segments, &log, at).await?;
         self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
         Ok(())
@@ -168,6 +199,7 @@ impl Adopter {
             futures_lite::future::or(self.context.journal.wait_for_capacity_at_startup(bytes.len()), failed).await?;
         }
         if !self.context.failure.is_set() {
+            self.context.io.stats().journal.adopted_bytes.add(bytes.len() as u64);
             self.with_log(id, |log| log.replay(&self.context.journal, entry, bytes));
         }
         Ok(())
@@ -197,5 +229,14 @@ impl Adopter {
     /// Gives the new journal `files` of an old journal for reuse.
     pub fn add_free_journal_files(&self, files: Vec<crate::io::File>) {
         self.context.journal.add_free(files);
+    }
+}
+
+/// Returns the size of the batches that `step` appends.
+fn bytes_of(step: &ReplayStep) -> usize {
+    match step {
+        ReplayStep::Bytes(_, bytes) => bytes.len(),
+        ReplayStep::Extent(_, extent) => extent.length as usize,
+        ReplayStep::Truncate(_) | ReplayStep::Corrupt(_) => 0,
     }
 }

@@ -13,6 +13,7 @@ use std::rc::Rc;
 
 use crate::io::Io;
 use crate::limits::disk_full_threshold;
+use crate::log::journal::device::Device;
 use crate::log::segment::trash::Trash;
 use crate::shard::message::{DirUsage, QuotaGrant};
 
@@ -27,6 +28,7 @@ pub struct FoundDir {
 
 struct DataDir {
     path: PathBuf,
+    device: Device,
     /// Number of this shard's partitions in the directory.
     partitions: Cell<usize>,
     free_bytes: Cell<u64>,
@@ -173,10 +175,17 @@ impl Drop for DirAssignment {
 }
 
 impl DataDirs {
-    /// Creates a shard's view of the data directories at `paths`. Only the first `active_count` accept new partitions.
+    /// Returns the device of the data directory that contains `partition_dir`.
+    pub(super) fn device_of(&self, partition_dir: &Path) -> &Device {
+        let contains = |dir: &&Rc<DataDir>| self.all.len() == 1 || partition_dir.parent() == Some(&dir.path);
+        &self.all.iter().find(contains).unwrap_or(&self.all[0]).device
+    }
+
+    /// Creates a shard's view of the data directories at `paths`, with their devices. Only the first `active_count` accept new partitions.
     /// Their free space is not measured yet.
-    pub fn new(paths: &[PathBuf], active_count: usize, shard: usize) -> DataDirs {
-        let dir = |path: &PathBuf| DataDir {
+    pub fn new(paths: &[(PathBuf, Device)], active_count: usize, shard: usize) -> DataDirs {
+        let dir = |(path, device): &(PathBuf, Device)| DataDir {
+            device: device.clone(),
             path: path.clone(),
             partitions: Cell::default(),
             free_bytes: Cell::new(1),
@@ -355,7 +364,16 @@ mod tests {
 
     #[test]
     fn new_partitions_are_spread_by_free_space() {
-        let dirs = DataDirs::new(&["/a".into(), "/b".into(), "/c".into(), "/to-be-emptied".into()], 3, 4);
+        let dirs = DataDirs::new(
+            &[
+                ("/a".into(), Device::default()),
+                ("/b".into(), Device::default()),
+                ("/c".into(), Device::default()),
+                ("/to-be-emptied".into(), Device::default()),
+            ],
+            3,
+            4,
+        );
         let spread = |count: usize| {
             let assignments: Vec<DirAssignment> = (0..count).map(|_| dirs.least_loaded()).collect();
             let at = |number| assignments.iter().filter(|assignment| assignment.number() == number).count();
@@ -369,7 +387,15 @@ mod tests {
 
     #[test]
     fn evacuated_partition_goes_where_it_fits() {
-        let dirs = DataDirs::new(&["/a".into(), "/b".into(), "/to-be-emptied".into()], 2, 0);
+        let dirs = DataDirs::new(
+            &[
+                ("/a".into(), Device::default()),
+                ("/b".into(), Device::default()),
+                ("/to-be-emptied".into(), Device::default()),
+            ],
+            2,
+            0,
+        );
         dirs.all.iter().zip([30, 13]).for_each(|(dir, free)| dir.free_bytes.set(free << 30));
         let _existing: Vec<DirAssignment> = (0..9).map(|_| dirs.assign(0)).collect();
         assert_eq!([16, 10, 10].map(|size| dirs.least_loaded_for(size << 30).number()), [0, 1, 0]);

@@ -16,7 +16,7 @@ use crate::io::LocalFuture;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
 use crate::limits::{JOURNAL_FILES, disk_full_threshold};
-use crate::log::journal::reserve::{CopyLimits, StartupReserve};
+use crate::log::journal::reserve::{StartupReserve, startup_bytes};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
 use crate::shard::node_events::NodeWarning;
@@ -126,10 +126,8 @@ impl DiskHealth {
     /// Lets the startup reserve cover only the batches that a startup would copy now, and a margin for internal
     /// records. Producers are rejected until the reserve has its normal size again.
     pub fn reduce_reserve(&self) {
-        let (file_bytes, queued) = (self.context.journal.file_bytes(), self.store.tails.undrained_total().direct());
-        let extents: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().bypass.extent_bytes()).sum();
-        let undrained = 2 * self.bytes_to_replay() + file_bytes / 4;
-        self.reserve.reduce_to(CopyLimits { undrained, bypassed: extents + queued as u64 }, file_bytes);
+        let file_bytes = self.context.journal.file_bytes();
+        self.reserve.reduce_to(2 * self.bytes_to_replay() + file_bytes / 4, file_bytes);
         if self.reserve.is_reduced() {
             self.mark_disk_full("the space reserved for the next startup is needed for internal topics");
         }
@@ -260,8 +258,7 @@ impl DiskHealth {
             true => self.bytes_to_replay(),
             false => self.store.tails.undrained_total().bytes() as u64,
         };
-        let limits = CopyLimits { undrained: 2 * undrained, ..self.reserve.limits() };
-        self.reserve.held() >= limits.reserve_bytes(self.context.journal.file_bytes())
+        self.reserve.held() >= startup_bytes(2 * undrained, self.context.journal.file_bytes())
     }
 
     /// Returns true if the disk has too little space for the journal files that all cores together must write at the

@@ -1,5 +1,5 @@
-//! Background work after records are acknowledged: draining them from the journal to segments, writing checkpoints,
-//! recycling journal files and deleting old segment files.
+//! Background work after records are acknowledged: writing checkpoints, recycling journal files, deleting old segment
+//! files, and the drains that cannot wait for the [drainer](super::drainer).
 //!
 //! The order is essential for crash safety: drain, flush, checkpoint, and only then reuse journal files. A full disk is
 //! not fatal: records stay in the journal, produce requests are rejected, and the work is retried.
@@ -15,6 +15,7 @@ use futures_lite::future::or;
 use super::LogStore;
 use super::dirty_logs::DirtyLogs;
 use super::disk_errors::{DiskHealth, RETRY_DELAY};
+use super::drainer::Drainer;
 use super::journal_bypass::JournalBypass;
 use super::removal::Removal;
 use crate::io::buffer::trim_pool;
@@ -22,24 +23,18 @@ use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, LocalFuture, TIME_SLICE, YieldBudget};
 use crate::limits::{
-    DRAIN_BYTES, FILE_CHECK_INTERVAL, JOURNAL_FILES, MAX_FORWARD_COPIES, MAX_IDLE_DRAINS_PER_CHECKPOINT,
-    POOL_TRIM_INTERVAL, PRODUCER_EXPIRY_BATCH, TAIL_EVICTION_BATCH,
+    COPY_FORWARD_BYTES, DRAIN_BYTES, FILE_CHECK_INTERVAL, JOURNAL_FILES, MAX_FORWARD_COPIES,
+    MAX_IDLE_DRAINS_PER_CHECKPOINT, POOL_TRIM_INTERVAL, PRODUCER_EXPIRY_BATCH,
 };
-use crate::log::PartitionId;
 use crate::log::maintenance::prune;
 use crate::log::maintenance::retention;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::{SharedLog, drain};
 use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::log::{Log, PartitionId};
 use crate::shard::context::{ShardContext, logs};
 
-/// A log with fewer than this many bytes waiting to be written to segments has them copied forward to the current
-/// journal file instead.
-///
-/// The journal is a write-ahead log whose files are reused, so records must be moved out of old files. Copying is
-/// cheaper for small amounts: one write serves many logs, whereas segments need two writes and a flush per log.
-const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Maximum time spent deleting old segment files in one go. The same task also writes records from the journal to
 /// segments, so the journal fills up during this time.
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
@@ -54,8 +49,11 @@ pub struct Housekeeper {
     health: Rc<DiskHealth>,
     journal_bypass: Rc<JournalBypass>,
     removal: Rc<Removal>,
-    /// Notified when there may be records to write to segments, or a checkpoint to write.
-    notify: Notify,
+    drainer: Rc<Drainer>,
+    /// The sequence number of the journal file that was current when the last checkpoint began.
+    checkpointed_file: Cell<u64>,
+    /// The sequence number of the journal file of the last durable commit group.
+    committed_file: Cell<u64>,
     /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
     is_busy: Cell<bool>,
     /// The files to which recovery checkpoints are written. The writing task takes them out of this field, so it is
@@ -101,7 +99,9 @@ impl Housekeeper {
             health: health.clone(),
             journal_bypass: journal_bypass.clone(),
             removal: removal.clone(),
-            notify: Notify::default(),
+            drainer: Rc::new(Drainer::new(context, store, health)),
+            checkpointed_file: Cell::default(),
+            committed_file: Cell::default(),
             is_busy: Cell::default(),
             checkpoint: RefCell::new(Some(checkpoint)),
             checkpointed: Cell::default(),
@@ -119,12 +119,27 @@ impl Housekeeper {
 
     /// Wakes the background task that writes segments and checkpoints, without waiting for its timer.
     pub(in crate::shard) fn wake(&self) {
-        self.notify.notify();
+        self.store.housekeeping_due.notify();
     }
 
-    /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
+    /// Schedules the drain of `log`, which has new batches that are only in the journal.
+    pub(in crate::shard) fn schedule_drain(&self, log: &mut Log) {
+        self.drainer.schedule(log);
+    }
+
+    /// Starts the work that a durable commit group in journal file `file_sequence` has made due.
+    pub(in crate::shard) fn on_commit_group(&self, file_sequence: u64) {
+        self.drainer.start_due();
+        let is_new_file = self.committed_file.replace(file_sequence) != file_sequence;
+        let is_short = || self.store.tails.is_short_of_memory() || self.needs_checkpoint_for_memory();
+        if is_new_file || !self.is_busy.get() && (is_short() || self.needs_checkpoint_for_restart()) {
+            self.wake();
+        }
+    }
+
+    /// True while segments or a checkpoint are being written, or files are being deleted.
     pub(in crate::shard) fn is_busy(&self) -> bool {
-        self.is_busy.get()
+        self.is_busy.get() || !self.drainer.is_idle()
     }
 
     /// Returns true if crash recovery would load too much, or if oversized batches only wait for a checkpoint.
@@ -139,13 +154,13 @@ impl Housekeeper {
         self.outdated.borrow_mut().extend(logs);
     }
 
-    /// The housekeeping task. Writes a log's records from the journal to its segments once enough have accumulated, and
-    /// writes a checkpoint covering all logs when the journal fills up. Runs until the shard fails or stops.
+    /// The housekeeping task. Runs a round twice a second and after every journal file, until the shard fails or stops.
     pub(in crate::shard) async fn run_housekeeping(self: &Rc<Self>) {
+        self.drainer.start();
         let (mut next_expiration, mut next_trim, mut next_file_check) =
             (self.context.io.now(), self.context.io.now(), self.context.io.now());
         loop {
-            let (seen, began) = (self.notify.generation(), self.context.io.now());
+            let (seen, began) = (self.store.housekeeping_due.generation(), self.context.io.now());
             // Keep running during shutdown while bypass writes are in flight: they may be waiting for journal space.
             if self.context.failure.is_set() || self.context.stopping.get() && self.journal_bypass.is_idle() {
                 return;
@@ -163,27 +178,18 @@ impl Housekeeper {
             // startup needs.
             let has_reserve = !self.health.is_disk_full() && !self.health.reserve().needs_growth();
             let has_space = has_reserve || self.health.ensure_startup_reserve().await;
+            let busy = self.store.dirty_logs.busy();
             if has_space {
                 self.health.grow_journal().await;
-                self.drain_large().await;
+                self.drain_awaited(&busy).await;
                 self.drain_for_memory().await;
             } else {
                 self.context.io.sleep(RETRY_DELAY).await;
             }
-            let has_many_extents = self.journal_bypass.has_many_extents();
-            if has_many_extents {
-                // Size-based retention follows each drain, but a log that bypasses the journal is never drained.
-                let bypassing =
-                    self.store.dirty_logs.busy().into_iter().filter(|log| log.borrow().bypass.extent_bytes() > 0);
-                bypassing.for_each(|log| self.apply_retention(&log, None));
-            }
-            let old = self.forget_old_segments();
+            let old = self.forget_old_segments_of(busy);
             self.outdated.borrow_mut().extend(old);
-            let is_journal_filling = has_many_extents
-                || self.context.journal.has_full_large_file()
-                || self.context.journal.must_reuse_file()
-                || self.context.journal.files_in_use() > JOURNAL_FILES / 4
-                || self.needs_checkpoint_for_memory();
+            let is_journal_filling =
+                self.must_empty_journal() || self.has_old_files() || self.needs_checkpoint_for_restart();
             let can_delete =
                 self.outdated.borrow().iter().any(|log| !log.borrow().activities.is_running(Activity::Compact));
             let is_requested = self.last_durable.get() < self.last_requested.get();
@@ -200,11 +206,30 @@ impl Housekeeper {
             self.store.drained.notify();
             self.release_unused_memory(&mut next_trim).await;
             futures_lite::future::or(
-                self.notify.notified_since(seen),
+                self.store.housekeeping_due.notified_since(seen),
                 self.context.io.sleep(Duration::from_millis(500)),
             )
             .await;
         }
+    }
+
+    fn needs_checkpoint_for_restart(&self) -> bool {
+        self.journal_bypass.needs_checkpoint() || self.drainer.needs_checkpoint()
+    }
+
+    /// Returns true if a checkpoint must release all full journal files, whether or not their logs are due.
+    fn must_empty_journal(&self) -> bool {
+        let journal = &self.context.journal;
+        journal.has_full_large_file() || journal.must_reuse_file() || self.needs_checkpoint_for_memory()
+    }
+
+    /// Returns true if a checkpoint should try to release journal files: after every second file, and for as long as the
+    /// journal has files from before the drain window.
+    fn has_old_files(&self) -> bool {
+        let journal = &self.context.journal;
+        let is_due = journal.current_file_sequence() >= self.checkpointed_file.get() + 2;
+        let files = journal.files_in_use();
+        files > JOURNAL_FILES / 4 && (is_due || files as u64 > self.drainer.kept_files() + 1)
     }
 
     /// Fails the shard if its journal or checkpoint files were deleted. Writes to an unlinked file still succeed, but
@@ -236,6 +261,9 @@ impl Housekeeper {
     async fn try_checkpoint(self: &Rc<Self>, frees_space: bool) -> bool {
         let made = self.make_checkpoint(frees_space).await;
         let is_made = made.is_ok();
+        if !is_made {
+            self.journal_bypass.back_off();
+        }
         match made {
             Ok(drained) => {
                 self.health.handle_io_error("writing records from the journal to a segment file", drained).await
@@ -259,7 +287,7 @@ impl Housekeeper {
         self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
         self.last_requested.set(target);
         self.outdated.borrow_mut().push(log.clone());
-        self.notify.notify();
+        self.store.housekeeping_due.notify();
         let written = self.store.drained.wait_until(|| (self.last_durable.get() >= target).then_some(Ok(())));
         futures_lite::future::or(written, async { Err(io::Error::other(self.context.failure.wait().await)) }).await
     }
@@ -267,7 +295,10 @@ impl Housekeeper {
     /// Removes from each log's in-memory segment list the segments below its start offset, without deleting their
     /// files. Returns the logs that had such segments.
     pub(in crate::shard) fn forget_old_segments(&self) -> Vec<SharedLog> {
-        let mut logs = self.store.dirty_logs.busy();
+        self.forget_old_segments_of(self.store.dirty_logs.busy())
+    }
+
+    fn forget_old_segments_of(&self, mut logs: Vec<SharedLog>) -> Vec<SharedLog> {
         logs.retain(|log| {
             let mut state = log.borrow_mut();
             // The segment list must not change while compaction is working on it.
@@ -301,7 +332,7 @@ impl Housekeeper {
         }
         self.deleting.take();
         if self.context.io.now() >= until {
-            self.notify.notify();
+            self.store.housekeeping_due.notify();
         }
     }
 
@@ -351,22 +382,34 @@ impl Housekeeper {
         }
     }
 
-    /// Writes records from the journal (write-ahead log) to segment files, for each log that has many bytes waiting.
-    /// Handles a few logs at a time.
+    /// Drains those of the `busy` logs for which other work waits, and passes the large ones to the drainer. Each of
+    /// these waits for a drain:
     ///
-    /// If the memory for transaction state is used up, it also handles logs that have transaction markers waiting. A
-    /// transaction holds that memory until its marker is in a segment.
-    async fn drain_large(self: &Rc<Self>) {
-        let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
-        let needs_drain = |log: &SharedLog| {
-            let log = log.borrow();
-            let needs_drain = log.undrained_bytes() >= DRAIN_BYTES
-                || (is_full && log.has_undrained_markers())
+    /// - An upload of the log's active segment.
+    /// - A log whose segments were unwritable, and the end of a full disk.
+    /// - New transactions, if the memory for their state is used up. A transaction holds that memory until its marker is
+    ///   in a segment.
+    async fn drain_awaited(self: &Rc<Self>, busy: &[SharedLog]) {
+        let is_retry_due = self.is_broken_retry_due();
+        let is_pinned_limit_reached = self.store.producers.is_pinned_limit_reached();
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let mut awaited = Vec::new();
+        for shared in busy {
+            yield_budget.spend(1).await;
+            let mut log = shared.borrow_mut();
+            let is_large = log.undrained_bytes() >= DRAIN_BYTES;
+            let is_awaited = is_large && self.health.is_disk_full()
+                || is_pinned_limit_reached && log.has_undrained_markers()
                 || log.tiers().is_drain_due_for_upload();
-            if log.is_broken() { is_due } else { needs_drain }
-        };
-        let large: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(needs_drain).collect();
-        let result = self.drain_all(large).await;
+            let needs_drain = if log.is_broken() { is_retry_due } else { is_awaited };
+            if needs_drain {
+                awaited.push(shared.clone());
+            } else if is_large {
+                self.drainer.schedule(&mut log);
+            }
+        }
+        self.drainer.start_due();
+        let result = self.drain_all(awaited).await;
         self.health.handle_io_error("writing records from the journal to a segment file", result).await;
     }
 
@@ -387,7 +430,7 @@ impl Housekeeper {
     /// Frees memory by writing records to their segments, starting with the logs that have the largest backlog. Records
     /// stay in memory until they are in a segment. Does nothing unless they use too much memory.
     async fn drain_for_memory(self: &Rc<Self>) {
-        if self.store.tails.undrained_total().waiting() <= self.store.tails.current_undrained_limit() / 2 {
+        if !self.store.tails.is_short_of_memory() {
             return;
         }
         let mut all = self.store.dirty_logs.busy();
@@ -395,7 +438,7 @@ impl Housekeeper {
         all.sort_by_cached_key(|log| std::cmp::Reverse(log.borrow().undrained_bytes()));
         let mut left = self.store.tails.undrained_total().waiting();
         let few = all.iter().take_while(|log| {
-            let is_needed = left > self.store.tails.current_undrained_limit() / 4;
+            let is_needed = left > self.store.tails.drain_threshold() / 4 * 3;
             left = left.saturating_sub(log.borrow().undrained_bytes());
             is_needed
         });
@@ -413,6 +456,7 @@ impl Housekeeper {
         }
         if self.removal.take_deletion_flag() {
             self.store.dirty_logs.remove_deleted();
+            self.drainer.remove_deleted();
             self.store.tails.evict_removed_tails().await;
         }
         self.store.tails.evict_all().await;
@@ -435,12 +479,7 @@ impl Housekeeper {
     /// Writes the given logs' records from the journal to their segments, a few logs at a time. Returns the first error
     /// that affects the whole shard. Errors that affect only one log's files are handled here.
     async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
-        let drain = |this: Rc<Self>, log: SharedLog| async move {
-            let result = drain::drain(&this.context.io, &log, &this.store.open_files).await;
-            this.store.tails.evict(TAIL_EVICTION_BATCH);
-            this.apply_retention(&log, None);
-            this.health.handle_log_io_error(&log, result)
-        };
+        let drain = |this: Rc<Self>, log: SharedLog| async move { this.drainer.drain(&log, &|| 1.0).await };
         self.for_each_log(list, self.store.descriptors.drains, drain).await.map(drop)
     }
 
@@ -474,22 +513,50 @@ impl Housekeeper {
         results.take().into_values().collect()
     }
 
-    /// Writes a checkpoint, so that all journal files before the current one can be reused. Records that exist only in
-    /// those files are first written to segments or copied to the current journal file.
+    /// Returns the sequence number of the first journal file that the next checkpoint keeps, and the logs that have
+    /// undrained batches before it.
+    ///
+    /// Within the drain window, a file is kept if releasing it would drain a log before that log is due, or copy many
+    /// batches forward.
+    async fn plan_release(&self) -> (u64, Vec<SharedLog>) {
+        let current = self.context.journal.current_file_sequence();
+        self.checkpointed_file.set(current);
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let mut behind = Vec::new();
+        for log in self.store.dirty_logs.busy() {
+            yield_budget.spend(1).await;
+            let oldest = log.borrow().oldest_journal_file().filter(|oldest| *oldest < current);
+            behind.extend(oldest.map(|oldest| (oldest, log)));
+        }
+        behind.sort_by_key(|(oldest, _)| *oldest);
+        let mut copied = 0;
+        let mut is_kept = |log: &Log| {
+            copied += log.undrained_bytes() as u64;
+            log.undrained_bytes() >= COPY_FORWARD_BYTES || copied > self.context.journal.file_bytes() / 8
+        };
+        let first_kept = behind.iter().find(|(_, log)| is_kept(&log.borrow())).map_or(current, |(oldest, _)| *oldest);
+        // The copies of logs with unwritable segments need the files that the window would keep.
+        let has_broken_logs = self.store.tails.undrained_total().broken() > 0;
+        let may_keep = !self.must_empty_journal() && !self.health.is_disk_full() && !has_broken_logs;
+        let target = first_kept.max(current.saturating_sub(if may_keep { self.drainer.kept_files() } else { 0 }));
+        (target, behind.into_iter().filter(|(oldest, _)| *oldest < target).map(|(_, log)| log).collect())
+    }
+
+    /// Writes a checkpoint, so that old journal files can be reused. Records that exist only in those files are first
+    /// written to segments or copied to the current journal file.
     ///
     /// If a full disk prevents the segment writes, the checkpoint is still written, because it allows old segments to
     /// be deleted.
     ///
     /// The outer result says whether the checkpoint succeeded, and the inner one whether the segment writes did.
     async fn make_checkpoint(self: &Rc<Self>, frees_space: bool) -> io::Result<io::Result<()>> {
-        let target = self.context.journal.current_file_sequence();
-        let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
-        let overdue: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(behind).collect();
+        let (target, overdue) = self.plan_release().await;
         self.context.journal.reserve_for_copies(self.store.tails.undrained_total().broken());
         let mut forced_drains = 0;
         let mut is_copied = |log: &SharedLog| {
             let log = log.borrow();
-            let is_small = log.undrained_bytes() < COPY_FORWARD_BYTES;
+            // A copy of an extent would come between the checkpoint and the extents that follow.
+            let is_small = log.undrained_bytes() < COPY_FORWARD_BYTES && !log.bypass.is_active();
             let force_drain = is_small
                 && log.forward_copies() >= MAX_FORWARD_COPIES
                 && forced_drains < MAX_IDLE_DRAINS_PER_CHECKPOINT;
@@ -620,6 +687,7 @@ impl Housekeeper {
         let is_end = replay_from > self.context.journal.current_file_sequence();
         let all = checkpoint.needs_snapshot();
         self.due_at.set(None);
+        self.journal_bypass.on_checkpoint_started();
         self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
         let covered_blocks = self.context.journal.arena().unused_oversized();
@@ -661,6 +729,7 @@ impl Housekeeper {
         self.removal.mark_checkpointed(removed.len());
         changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
         self.store.dirty_logs.on_checkpoint();
+        self.journal_bypass.on_checkpoint();
         self.store.tails.undrained_total().on_checkpoint(drained);
         self.checkpointed.set(written);
         self.context.journal.arena().free_oversized(&covered_blocks);
@@ -710,9 +779,15 @@ impl Housekeeper {
         if self.oldest_needed_file().is_some() {
             return Err(io::Error::other("some records could not be written from the journal to their segments"));
         }
-        let trim = |this: Rc<Self>, log: SharedLog| async move { drain::trim(&log, &this.store.open_files).await };
+        let close = |this: Rc<Self>, log: SharedLog| async move {
+            // The last checkpoint may have index entries that are now written to their file.
+            log.borrow_mut().mark_changed();
+            this.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
+            let closed = drain::close_unless_locked(&this.context.io, &log, &this.store.open_files).await;
+            this.health.fail_if_fatal("flushing a segment file at shutdown", closed)
+        };
         let open = logs(&self.context.partitions.borrow()).into_iter().filter(|log| log.borrow().has_open_segment());
-        self.for_each_log(open.collect(), self.store.descriptors.flushes, trim).await?;
+        self.for_each_log(open.collect(), self.store.descriptors.flushes, close).await?;
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 
@@ -720,7 +795,7 @@ impl Housekeeper {
     ///
     /// It keeps waiting on a full disk, because the journal gains space by reusing its preallocated files.
     pub(in crate::shard) async fn wait_for_journal_space(&self, len: usize, deadline: Instant) -> bool {
-        self.notify.notify();
+        self.store.housekeeping_due.notify();
         let space = async {
             self.context.journal.wait_for_capacity(len).await;
             true
@@ -734,26 +809,6 @@ impl Housekeeper {
             false
         };
         or(space, or(timeout, failed)).await
-    }
-
-    /// Advances a log's start offset as its retention settings require. If `now_ms` is `None`, only size-based
-    /// retention applies.
-    ///
-    /// The new offset must be recorded in the journal (write-ahead log). If the journal is full, the change is left to
-    /// a later call.
-    pub(in crate::shard) fn apply_retention(&self, log: &SharedLog, now_ms: Option<i64>) {
-        let mut state = log.borrow_mut();
-        if state.is_deleted() {
-            return;
-        }
-        let start = retention::next_local_start(&mut state, now_ms).filter(|_| self.context.accepts_log_starts());
-        if let Some(start) = start {
-            tracing::debug!(partition = %state.name, start, "retention advanced the log start offset");
-            state.advance_start(&self.context.journal, start);
-        }
-        if state.needs_checkpoint() {
-            self.store.dirty_logs.mark_dirty(log, &mut state);
-        }
     }
 
     pub fn checkpoint_generation(&self) -> u64 {

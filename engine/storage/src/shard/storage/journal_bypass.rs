@@ -1,45 +1,77 @@
 //! Decides which logs bypass the journal and write their batches directly to their segments.
 //!
 //! A direct write halves the bytes written, but adds a flush before the acknowledgement. By default it is therefore used
-//! only when writes queue anyway, and only for logs that have enough data waiting to make the flush worthwhile.
+//! only while the journal's device is short of bandwidth, and only for logs that have enough data waiting to make the
+//! flush worthwhile. A log then keeps bypassing for seconds, because each return from the journal needs a checkpoint.
 //!
-//! Startup recovery must copy every batch written this way since the last checkpoint. To limit that work and its disk
-//! space, the bypass closes after a set number of bytes, until the next checkpoint.
+//! Startup recovery reads every batch written this way since the last checkpoint. A disk reads at least as fast as it
+//! writes durably, so limiting the time between checkpoints limits that work, for any number of shards and disks.
 
 use std::cell::Cell;
+use std::io;
 use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
 
 use super::LogStore;
 use super::disk_errors::DiskHealth;
-use crate::io::Class;
+use crate::io::local::Notify;
+use crate::io::{Class, Instant};
 use crate::log::Log;
-use crate::log::partition::{SharedLog, direct};
+use crate::log::partition::SharedLog;
+use crate::log::partition::direct::{DirectWriter, WriterState, is_failed_flush};
 use crate::shard::context::ShardContext;
 
-/// Maximum number of logs of one shard that bypass the journal at the same time.
-const MAX_WRITERS: usize = 32;
+/// How long the default policy lets a log bypass the journal after the conditions for that last held.
+const HOLD_TIME: Duration = Duration::from_secs(5);
+/// Like [`HOLD_TIME`], after a batch that [`BypassPolicy::MinBatch`] selects.
+const MIN_BATCH_HOLD_TIME: Duration = Duration::from_millis(20);
+/// The bytes of extents that a node's shards together may leave without a checkpoint for any time.
+const NODE_UNTIMED_EXTENT_BYTES: u64 = 64 << 20;
+/// How long a shard writes further extents before a checkpoint is due.
+const CHECKPOINT_AFTER: Duration = Duration::from_secs(1);
+/// How long a shard writes further extents without a durable checkpoint. Batches then take the journal.
+const MAX_UNCHECKPOINTED_TIME: Duration = Duration::from_secs(3);
+/// How long queued batches wait for the checkpoint before a log's first extent. They then take the journal.
+const MAX_CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
+/// How long no log waits for a checkpoint after one has failed or taken too long.
+const CHECKPOINT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// When batches bypass the journal (`--journal-bypass`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BypassPolicy {
     /// Every batch goes through the journal.
     Off,
-    /// A batch of at least this many bytes bypasses the journal, whatever the load.
+    /// A batch of at least this many bytes bypasses the journal, whatever the load, and so do those that follow closely.
     MinBatch(usize),
-    /// Busy partitions bypass the journal while their shard is under load.
+    /// Busy partitions bypass the journal while the journal's device is short of bandwidth.
     UnderLoad {
         /// A partition is busy from this many bytes waiting for a flush, averaged over its recent appends. It stays busy
         /// down to half of that.
         min_backlog_bytes: usize,
-        /// A shard is under load from this average number of durable writes in flight, in hundredths. It stays under
-        /// load down to half of that.
+        /// The load from which a device is congested, in percent of the threshold that [`crate::log::journal::device`]
+        /// describes. With 0, bandwidth is always short.
         min_load_percent: u32,
     },
 }
 
 impl BypassPolicy {
     /// The default policy, `auto`.
-    pub const AUTO: BypassPolicy = BypassPolicy::UnderLoad { min_backlog_bytes: 128 << 10, min_load_percent: 100 };
+    pub const AUTO: BypassPolicy = BypassPolicy::UnderLoad { min_backlog_bytes: 64 << 10, min_load_percent: 100 };
+
+    /// Returns the load from which a device is congested, in percent of the usual threshold.
+    pub fn min_load_percent(self) -> u32 {
+        if let BypassPolicy::UnderLoad { min_load_percent, .. } = self { min_load_percent } else { 100 }
+    }
+}
+
+/// The extents that a shard has written since some checkpoint began.
+#[derive(Clone, Copy, Default)]
+struct Extents {
+    bytes: u64,
+    /// When `bytes` reached the shard's share of [`NODE_UNTIMED_EXTENT_BYTES`].
+    timed_from: Option<Instant>,
 }
 
 /// Starts and counts the tasks that write batches directly to segments.
@@ -48,12 +80,20 @@ pub(crate) struct JournalBypass {
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
     policy: BypassPolicy,
-    is_under_load: Cell<bool>,
-    /// Bytes written directly to segments since the last checkpoint.
-    bytes: Cell<u64>,
+    /// The extents since the last durable checkpoint began.
+    uncovered: Cell<Extents>,
+    /// The extents since the last checkpoint began.
+    recent: Cell<Extents>,
+    /// True if a writer waits for a checkpoint that has not begun.
+    is_checkpoint_wanted: Cell<bool>,
+    /// No writer waits for a checkpoint before this time.
+    backoff_until: Cell<Instant>,
+    /// Notified when a checkpoint has ended, and when `flushing` falls.
+    progress: Notify,
+    /// Number of writers that are draining and flushing the earlier batches of their logs.
+    flushing: Cell<usize>,
     /// Number of logs that are bypassing the journal now.
     writers: Cell<usize>,
-    max_writers: usize,
 }
 
 impl JournalBypass {
@@ -63,43 +103,63 @@ impl JournalBypass {
         health: &Rc<DiskHealth>,
         policy: BypassPolicy,
     ) -> JournalBypass {
-        // Each writer holds a block of memory and keeps its segment open. Half of both is left to the other logs.
-        let blocks = store.tails.undrained_limit() / context.journal.arena().block_bytes();
         JournalBypass {
             context: context.clone(),
             store: store.clone(),
             health: health.clone(),
             policy,
-            is_under_load: Cell::default(),
-            bytes: Cell::default(),
+            uncovered: Cell::default(),
+            recent: Cell::default(),
+            is_checkpoint_wanted: Cell::default(),
+            backoff_until: Cell::default(),
+            progress: Notify::default(),
+            flushing: Cell::default(),
             writers: Cell::default(),
-            max_writers: (blocks.min(store.descriptors.active) / 2).clamp(1, MAX_WRITERS),
         }
     }
 
     /// Chooses the path of a batch of `size` bytes that is about to be appended to `log`, which is borrowed as `state`.
     /// If the batch should bypass the journal, opens the log's queue and spawns a task that writes it.
     pub(in crate::shard) fn route(self: &Rc<Self>, log: &SharedLog, state: &mut Log, size: usize) {
-        let is_wanted = match self.policy {
-            BypassPolicy::Off => false,
-            BypassPolicy::MinBatch(min_bytes) => size >= min_bytes,
-            BypassPolicy::UnderLoad { min_backlog_bytes, min_load_percent } => {
-                state.bypass.average_backlog() >= min_backlog_bytes && self.is_under_load(min_load_percent)
+        let now = self.context.io.coarse_now();
+        match self.policy {
+            BypassPolicy::MinBatch(min_bytes) if size >= min_bytes => {
+                state.bypass.wanted_until = now + MIN_BATCH_HOLD_TIME;
             }
-        };
-        if is_wanted && self.writers.get() < self.max_writers && self.has_space(size) && state.start_bypass() {
+            BypassPolicy::UnderLoad { min_backlog_bytes, .. } => {
+                let threshold = if now < state.bypass.wanted_until { min_backlog_bytes / 2 } else { min_backlog_bytes };
+                let is_busy = state.bypass.average_backlog() >= threshold;
+                if is_busy && self.context.journal.device().is_short_of_bandwidth(now) {
+                    state.bypass.wanted_until = now + HOLD_TIME;
+                }
+            }
+            BypassPolicy::Off | BypassPolicy::MinBatch(_) => {}
+        }
+        let is_wanted = now < state.bypass.wanted_until;
+        // Each writer keeps its segment open. Half of the open segments are left to the other logs.
+        let has_descriptors = || self.writers.get() < (self.store.descriptors.active / 2).max(1);
+        let may_start = || self.is_open() && (state.bypass.is_checkpointed() || self.may_wait());
+        if is_wanted && has_descriptors() && may_start() && state.start_bypass() {
             // Mark the log dirty now: its writer may create a segment before any of its commit groups is durable.
             self.store.dirty_logs.mark_dirty(log, state);
-            self.set_writers(self.writers.get() + 1);
+            self.writers.update(|writers| writers + 1);
             self.context.io.spawn(Class::Foreground, self.clone().run_writer(log.clone()));
         }
     }
 
     async fn run_writer(self: Rc<Self>, log: SharedLog) {
         let ShardContext { io, journal, .. } = &*self.context;
-        let should_continue = || self.is_still_wanted(&log.borrow()) && self.has_space(0);
-        let result = direct::write_queued(io, &log, journal, &self.store.open_files, &should_continue).await;
-        self.set_writers(self.writers.get().checked_sub(1).expect("a direct writer must be counted until it exits"));
+        let should_continue = || {
+            let is_timed = matches!(self.policy, BypassPolicy::UnderLoad { .. });
+            (!is_timed || io.coarse_now() < log.borrow().bypass.wanted_until) && self.is_open()
+        };
+        let device = self.store.data_dirs.device_of(log.borrow().dir());
+        let mut writer = DirectWriter::new(io, &log, journal, &self.store.open_files, device, &should_continue);
+        let result = self.write_queued(&mut writer, &log).await;
+        if !is_failed_flush(&result) {
+            writer.close_queue().await;
+        }
+        self.writers.update(|writers| writers.checked_sub(1).expect("a direct writer must be counted until it exits"));
         self.store.drained.notify();
         if result.is_err()
             && let Err(error) = self.health.handle_log_io_error(&log, result)
@@ -108,36 +168,69 @@ impl JournalBypass {
         }
     }
 
-    fn set_writers(&self, writers: usize) {
-        self.writers.set(writers);
-        self.store.tails.set_append_buffer_bytes(writers * self.context.journal.arena().block_bytes());
+    async fn write_queued(&self, writer: &mut DirectWriter<'_>, log: &SharedLog) -> io::Result<()> {
+        loop {
+            match writer.write_some().await? {
+                WriterState::Writing => {}
+                // Size-based retention follows each drain, but a log that bypasses the journal is never drained.
+                WriterState::Rolled => self.store.apply_retention(&self.context, log, None),
+                WriterState::NeedsCheckpoint if self.checkpoint_earlier(writer).await? => {}
+                WriterState::NeedsCheckpoint | WriterState::Finished => return Ok(()),
+            }
+        }
     }
 
-    fn is_still_wanted(&self, log: &Log) -> bool {
-        let BypassPolicy::UnderLoad { min_backlog_bytes, min_load_percent } = self.policy else { return true };
-        log.bypass.average_backlog() >= min_backlog_bytes / 2 && self.is_under_load(min_load_percent)
+    /// Gets the batches before a writer's queue into the segments and into a checkpoint. Returns false if that fails or
+    /// takes too long.
+    async fn checkpoint_earlier(&self, writer: &DirectWriter<'_>) -> io::Result<bool> {
+        self.progress.wait_until(|| (self.flushing.get() < self.store.descriptors.flushes).then_some(())).await;
+        self.flushing.update(|flushing| flushing + 1);
+        let flushed = if self.is_open() && self.may_wait() { writer.flush_earlier().await } else { Ok(false) };
+        self.flushing.update(|flushing| flushing - 1);
+        self.progress.notify();
+        if !flushed? {
+            return Ok(false);
+        }
+        self.is_checkpoint_wanted.set(!planted!(ExtentBeforeCheckpoint));
+        self.store.housekeeping_due.notify();
+        let ready = self.progress.wait_until(|| (writer.is_ready() || !self.may_wait()).then_some(()));
+        let blocked = self.health.appends_blocked().wait_until(|| (!self.health.accepts_appends()).then_some(()));
+        let timeout = async {
+            self.context.io.sleep(MAX_CHECKPOINT_WAIT).await;
+            self.back_off();
+        };
+        or(ready, or(blocked, timeout)).await;
+        Ok(writer.is_ready())
     }
 
-    fn is_under_load(&self, min_percent: u32) -> bool {
-        let threshold = if self.is_under_load.get() { min_percent / 2 } else { min_percent };
-        self.is_under_load.set(self.context.journal.load_percent() >= threshold);
-        self.is_under_load.get()
+    fn may_wait(&self) -> bool {
+        self.context.io.coarse_now() >= self.backoff_until.get()
     }
 
-    /// Returns true if the queued batches and `more` bytes may bypass the journal before the next checkpoint.
-    fn has_space(&self, more: usize) -> bool {
-        let queued = self.store.tails.undrained_total().direct() + more;
-        !self.health.is_disk_full() && self.bytes.get() + queued as u64 <= self.limit()
+    /// Sends the batches that wait for a checkpoint to the journal, and lets no others wait for a while.
+    pub(super) fn back_off(&self) {
+        self.backoff_until.set(self.context.io.coarse_now() + CHECKPOINT_BACKOFF);
+        self.progress.notify();
     }
 
-    fn limit(&self) -> u64 {
-        self.health.reserve().limits().bypassed_bytes(self.context.journal.file_bytes())
+    /// Returns true if further batches may bypass the journal before the next checkpoint.
+    fn is_open(&self) -> bool {
+        !self.health.is_disk_full() && !self.is_older(self.uncovered.get(), MAX_UNCHECKPOINTED_TIME)
     }
 
-    /// Records that an extent of `bytes` has become durable. Returns true if a checkpoint is due.
-    pub(in crate::shard) fn record_bypassed(&self, bytes: u64) -> bool {
-        self.bytes.set(self.bytes.get() + bytes);
-        self.bytes.get() > self.limit() / 2
+    fn is_older(&self, extents: Extents, age: Duration) -> bool {
+        extents.timed_from.is_some_and(|from| self.context.io.coarse_now().since(from) >= age)
+    }
+
+    /// Records that an extent of `bytes` has become durable.
+    pub(in crate::shard) fn record_bypassed(&self, bytes: u64) {
+        for extents in [&self.uncovered, &self.recent] {
+            extents.update(|Extents { bytes: before, timed_from }| {
+                let is_timed = before + bytes >= NODE_UNTIMED_EXTENT_BYTES / self.context.shards as u64;
+                let timed_from = timed_from.or_else(|| is_timed.then(|| self.context.io.coarse_now()));
+                Extents { bytes: before + bytes, timed_from }
+            });
+        }
     }
 
     /// Returns true if no log is bypassing the journal now.
@@ -145,9 +238,20 @@ impl JournalBypass {
         self.writers.get() == 0
     }
 
-    /// Recounts the bytes that have bypassed the journal since the last checkpoint. Returns true if a checkpoint is due.
-    pub(super) fn has_many_extents(&self) -> bool {
-        self.bytes.set(0);
-        self.record_bypassed(self.store.dirty_logs.busy().iter().map(|log| log.borrow().bypass.extent_bytes()).sum())
+    /// Returns true if a writer waits for a checkpoint, or if a restart would have to read too many extents.
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        self.is_checkpoint_wanted.get() || self.is_older(self.uncovered.get(), CHECKPOINT_AFTER)
+    }
+
+    /// Records that a checkpoint begins to capture the state of the logs.
+    pub(super) fn on_checkpoint_started(&self) {
+        self.is_checkpoint_wanted.set(false);
+        self.recent.take();
+    }
+
+    /// Records that the last checkpoint has become durable.
+    pub(super) fn on_checkpoint(&self) {
+        self.uncovered.set(self.recent.get());
+        self.progress.notify();
     }
 }

@@ -4,7 +4,7 @@
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
 //! within the cache budget. That budget shrinks while the node's [allowance](crate::memory::Allowance) is in use.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -36,7 +36,6 @@ const MAX_SHRINK_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
-    append_buffer_bytes: Cell<usize>,
     /// Total bytes of undrained records: those not yet written to segment files, which must therefore stay in memory.
     /// Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
@@ -50,7 +49,6 @@ impl Tails {
         Tails {
             context: context.clone(),
             cache: RefCell::new(TailCache::new(tail_budget(&context.memory_budget), CHUNK_OVERHEAD_BYTES)),
-            append_buffer_bytes: Cell::default(),
             undrained: UndrainedTotal::default(),
             max_undrained: context.memory_budget.limit(Memory::Undrained),
             reservations: RefCell::new(
@@ -138,10 +136,9 @@ impl Tails {
         self.cache.borrow_mut().insert(buffer, block, ends);
     }
 
-    /// Sets the memory in bytes that logs which bypass the journal hold for future batches. The cache shrinks by as
-    /// much.
-    pub(super) fn set_append_buffer_bytes(&self, bytes: usize) {
-        self.append_buffer_bytes.set(bytes);
+    /// Returns the memory in bytes that the batches hold which are queued to bypass the journal.
+    fn bypass_bytes(&self) -> usize {
+        self.context.journal.arena().pinned_bytes()
     }
 
     /// Evicts cached batches that are already in segments while the cache is over budget, examining at most
@@ -149,7 +146,7 @@ impl Tails {
     pub(in crate::shard) fn evict(&self, max_buffers: usize) {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
-        let bypassing = self.append_buffer_bytes.get() + self.undrained.direct();
+        let bypassing = self.bypass_bytes();
         let budget = &self.context.memory_budget;
         let left = self.left_by_allowance();
         // The allowance already counts the oversized blocks.
@@ -201,7 +198,7 @@ impl Tails {
     fn update_tail_memory(&self) {
         let undrained = self.undrained.bytes();
         let [undrained_memory, cache_memory] = &mut *self.reservations.borrow_mut();
-        undrained_memory.force_resize(undrained + self.undrained.direct());
+        undrained_memory.force_resize(undrained + self.bypass_bytes());
         cache_memory.force_resize(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
@@ -215,6 +212,17 @@ impl Tails {
         undrained < self.current_undrained_limit() || undrained == 0
     }
 
+    /// Returns true if logs must be drained before they are due, because their batches use too much memory.
+    pub(super) fn is_short_of_memory(&self) -> bool {
+        self.undrained.waiting() > self.drain_threshold()
+    }
+
+    /// Returns the undrained bytes above which [`Tails::is_short_of_memory`] is true.
+    pub(super) fn drain_threshold(&self) -> usize {
+        let limit = self.current_undrained_limit();
+        (limit.saturating_sub(self.bypass_bytes()) / 4 * 3).max(limit / 8)
+    }
+
     /// Returns the bytes of undrained records: those held in memory because they are not yet in a segment file.
     /// [`Tails::has_memory`] uses this to decide whether appends must wait.
     ///
@@ -222,7 +230,7 @@ impl Tails {
     /// cache's budget is included here.
     pub(super) fn undrained(&self) -> usize {
         let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
-        self.undrained.waiting() + self.undrained.direct() + beyond_cache
+        self.undrained.waiting() + self.bypass_bytes() + beyond_cache
     }
 }
 

@@ -278,7 +278,7 @@ impl Leadership {
             bytes += segment.size;
             has_space && segment.sealed && segment.end_offset <= end
         };
-        waiting.take_while(fits).take(MAX_ROUND_OBJECTS).copied().collect()
+        waiting.take_while(fits).take(MAX_ROUND_OBJECTS).cloned().collect()
     }
 
     /// Writes the object from `from` to the end of `segment`, and returns it with the log state at its end. If

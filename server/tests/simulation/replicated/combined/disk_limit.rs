@@ -13,7 +13,7 @@ use engine::io::Io;
 use engine::limits::{CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES};
 use engine::memory::Class;
 use engine::metadata::MetadataImage;
-use engine::node::{BypassPolicy, MaxDisk};
+use engine::node::MaxDisk;
 use engine::shard::message::PartitionId;
 
 use super::MEMORY_BYTES;
@@ -46,9 +46,8 @@ const GRACE_MS: i64 = 3_000;
 pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
     broker.set_disk_options(DELETION_STEP_BYTES, if has_journal_dir { u64::MAX } else { 0 });
     let options = BrokerOptions { journal_bytes: JOURNAL_BYTES, memory_bytes: MEMORY_BYTES, ..broker.options() };
-    let bypassed_bytes = if options.journal_bypass == BypassPolicy::Off { 0 } else { JOURNAL_BYTES / 2 };
-    // The startup reserve has space for a copy of the journal and of the bypassed batches, a checkpoint and 1 MiB.
-    let reserve_bytes = JOURNAL_BYTES + bypassed_bytes + CHECKPOINT_RESERVE_BYTES + (1 << 20);
+    // The startup reserve has space for a copy of the journal, a checkpoint and 1 MiB.
+    let reserve_bytes = JOURNAL_BYTES + CHECKPOINT_RESERVE_BYTES + (1 << 20);
     // A data directory without a journal has a reserve of its own.
     let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES + (3 << 20) } else { 0 };
     let low_water =

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::rc::Rc;
 
 use bytes::Bytes;
 
 use crate::io::buffer::BLOCK;
-use crate::io::buffer::arena::{Arena, BlockId, Region};
+use crate::io::buffer::arena::{Arena, BlockId, BlockPin, Region};
 use crate::io::local::Notify;
 use crate::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES};
 use crate::log::journal::commit_group::Entry;
@@ -15,6 +16,7 @@ use crate::log::segment::chunk::{Chunk, batches_in};
 /// Collects the batches for one segment write, laid out as they will be in the file.
 struct AppendBuffer {
     region: Region,
+    pin: BlockPin,
     /// The bytes left free before the first batch, for the data in the file's last, partly filled disk block.
     lead: usize,
     /// The offsets and the location in `region` of each future extent.
@@ -28,9 +30,9 @@ struct AppendBuffer {
 pub(in crate::log::partition) struct BypassQueue {
     waiting: VecDeque<AppendBuffer>,
     /// The batches that are being written, or that the last write left over. They come from one append buffer.
-    writing: VecDeque<(Chunk, BlockId)>,
+    writing: VecDeque<(Chunk, Rc<BlockPin>)>,
     /// Batches that are durable in the segment, and whose extents are on their way into the journal.
-    journaled: VecDeque<(Chunk, BlockId)>,
+    journaled: VecDeque<(Chunk, Rc<BlockPin>)>,
     waiting_bytes: usize,
     bytes: usize,
     /// Notified when a batch is queued.
@@ -42,32 +44,50 @@ impl BypassQueue {
         self.waiting_bytes < DIRECT_QUEUE_BYTES
     }
 
+    /// Returns the size in bytes of the batches that no write has selected yet.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
     /// Returns the total size of the queued batches in bytes.
     pub(in crate::log::partition) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Queues a copy of `batch` and returns the copy. `position` is the batch's expected position in the segment file.
-    /// A wrong position, as after a roll, only costs another copy. A `received_s` of 0 stands for the time of the write.
-    pub(in crate::log::partition) fn push(
-        &mut self,
-        arena: &Arena,
-        position: u64,
-        offsets: Range<i64>,
-        batch: &[u8],
-        received_s: u32,
-    ) -> &mut [u8] {
+    /// Makes space for a batch of `len` bytes. A new append buffer is sized for a write of `expected_bytes`.
+    ///
+    /// `position` is the batch's expected position in the segment file. A wrong position, as after a roll, only costs
+    /// another copy.
+    pub(super) fn reserve(&mut self, arena: &Arena, position: u64, len: usize, expected_bytes: usize) {
+        // Every write costs a flush, so a full buffer below this size moves to a larger region.
+        let large_bytes = arena.block_bytes() / 4;
+        let take = |needed: usize, wanted: usize| arena.take_at_most(needed.max(wanted.min(large_bytes)), wanted);
+        match self.waiting.back_mut() {
+            Some(last) if last.region.remaining() >= len => {}
+            Some(last) if last.region.len() + len <= large_bytes => {
+                let needed = last.region.len() + len;
+                let mut region = take(needed, 2 * needed);
+                region.append(&last.region);
+                last.pin = region.pin();
+                last.region = region;
+            }
+            last => {
+                let lead = (position % BLOCK as u64) as usize;
+                let mut region = take(lead + len, if last.is_some() { arena.block_bytes() } else { expected_bytes });
+                region.grow(lead);
+                let pin = region.pin();
+                self.waiting.push_back(AppendBuffer { region, pin, lead, extents: Vec::new(), received_s: Some(0) });
+            }
+        }
+    }
+
+    /// Queues a copy of `batch`, for which space has been reserved, and returns the copy. A `received_s` of 0 stands for
+    /// the time of the write.
+    pub(super) fn push(&mut self, offsets: Range<i64>, batch: &[u8], received_s: u32) -> &mut [u8] {
         self.waiting_bytes += batch.len();
         self.bytes += batch.len();
         self.pushed.notify();
-        if self.waiting.back().is_none_or(|last| last.region.remaining() < batch.len()) {
-            let lead = (position % BLOCK as u64) as usize;
-            // A small rest of a block would cut the write short, and every write costs a flush.
-            let mut region = arena.take((lead + batch.len()).max(arena.block_bytes() / 4));
-            region.grow(lead);
-            self.waiting.push_back(AppendBuffer { region, lead, extents: Vec::new(), received_s: Some(received_s) });
-        }
-        let buffer = self.waiting.back_mut().expect("an append buffer was just ensured");
+        let buffer = self.waiting.back_mut().expect("space has been reserved");
         buffer.received_s = buffer.received_s.filter(|_| received_s > 0).map(|latest| latest.max(received_s));
         let AppendBuffer { region, extents, .. } = buffer;
         let bytes = region.len()..region.len() + batch.len();
@@ -103,7 +123,7 @@ impl BypassQueue {
         if !self.writing.is_empty() {
             return None;
         }
-        let AppendBuffer { mut region, lead, extents, received_s } = self.waiting.pop_front()?;
+        let AppendBuffer { mut region, pin, lead, extents, received_s } = self.waiting.pop_front()?;
         let received_s = received_s.unwrap_or(now_s);
         self.waiting_bytes -= region.len() - lead;
         let is_in_place = lead == partial.len();
@@ -113,23 +133,24 @@ impl BypassQueue {
         if planted!(DirectWriteDropsLastBlock) {
             region.unshared_mut(0..lead).fill(0);
         }
-        let (block, image) = (region.block_id(), region.freeze());
+        let pin = Rc::new(pin);
+        let image = region.freeze();
         self.writing.extend(extents.into_iter().map(|(offsets, range)| {
             let (base_offset, end_offset, bytes) = (offsets.start, offsets.end, image.slice(range));
-            (Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s }, block)
+            (Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s }, pin.clone())
         }));
         is_in_place.then_some(image)
     }
 
     /// Records that an extent for `chunk`, the first selected batches, has been appended to the journal.
     pub(super) fn on_extent_appended(&mut self, chunk: &Chunk) {
-        let (mut first, block) = self.writing.pop_front().expect("only selected batches are written");
+        let (mut first, pin) = self.writing.pop_front().expect("only selected batches are written");
         assert_eq!(first.base_offset, chunk.base_offset, "extents must be appended in offset order");
-        self.journaled.push_back((chunk.clone(), block));
+        self.journaled.push_back((chunk.clone(), pin.clone()));
         // The write ended at the end of a segment. The remainder goes to the next segment or to the journal.
         if chunk.end_offset < first.end_offset {
             (first.base_offset, first.bytes) = (chunk.end_offset, batches_in(&first.bytes, chunk.end_offset..i64::MAX));
-            self.writing.push_front((first, block));
+            self.writing.push_front((first, pin));
         }
     }
 
@@ -142,7 +163,7 @@ impl BypassQueue {
 
     /// Returns the block with the batches of the next extent that will become durable.
     pub(in crate::log::partition) fn next_durable_block(&self) -> Option<BlockId> {
-        self.journaled.front().map(|(_, block)| *block)
+        self.journaled.front().map(|(_, pin)| pin.block_id())
     }
 
     /// Removes and returns the batches of the extent `entry`, which has become durable in journal file `file_sequence`.

@@ -1,10 +1,23 @@
 //! One log's state for the journal bypass. This module does no I/O.
 
-use super::queue::BypassQueue;
-use crate::io::buffer::arena::BlockId;
+use std::ops::Range;
 
-/// Tracks a log's appends that are not durable yet, and its extents: the runs of batches that were written directly to
-/// a segment.
+use super::queue::BypassQueue;
+use crate::io::Instant;
+use crate::io::buffer::arena::{Arena, BlockId};
+
+/// How much a checkpoint knows of the changes to a log's segments that extents do not describe: drains and truncations.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    #[default]
+    Missing,
+    /// The checkpoint in progress has all of them.
+    Captured,
+    Durable,
+}
+
+/// Tracks a log's appends that are not durable yet, and whether it may write extents: runs of batches that go directly
+/// to a segment.
 #[derive(Default)]
 pub(crate) struct Bypass {
     /// The batches that are being written directly to the segment; `None` while appends go through the journal.
@@ -13,16 +26,34 @@ pub(crate) struct Bypass {
     pub(in crate::log::partition) backlog: usize,
     /// A moving average of `backlog` over the recent appends.
     average_backlog: usize,
-    /// The size in bytes of the extents that no durable checkpoint covers.
-    extent_bytes: u64,
-    /// The part of `extent_bytes` that the checkpoint in progress covers.
-    flushed_extent_bytes: u64,
+    /// A moving average of the size of the direct writes, in bytes.
+    average_write: usize,
+    /// New batches should bypass the journal until this time.
+    pub(crate) wanted_until: Instant,
+    coverage: Coverage,
+    /// True while a writer holds the segment files but only appends durably. A checkpoint then needs no lock.
+    pub(in crate::log::partition) is_only_appending: bool,
 }
 
 impl Bypass {
     /// Returns true while appends bypass the journal.
-    pub(in crate::log) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Queues a batch; see [`BypassQueue::reserve`] and [`BypassQueue::push`].
+    pub(in crate::log::partition) fn push(
+        &mut self,
+        arena: &Arena,
+        position: u64,
+        offsets: Range<i64>,
+        batch: &[u8],
+        received_s: u32,
+    ) -> &mut [u8] {
+        let expected_bytes = if self.average_write > 0 { 2 * self.average_write } else { self.average_backlog };
+        let queue = self.open_queue();
+        queue.reserve(arena, position, batch.len(), expected_bytes);
+        queue.push(offsets, batch, received_s)
     }
 
     pub(in crate::log::partition) fn open_queue(&mut self) -> &mut BypassQueue {
@@ -59,28 +90,32 @@ impl Bypass {
         (self.backlog + self.queued_bytes()) as u64
     }
 
-    /// Returns the size in bytes of the extents written since the last checkpoint. Crash recovery would have to read
-    /// these bytes back.
-    pub(crate) fn extent_bytes(&self) -> u64 {
-        self.extent_bytes
+    /// Records a direct write of `bytes`.
+    pub(in crate::log::partition) fn on_written(&mut self, bytes: usize) {
+        self.average_write = if self.average_write == 0 { bytes } else { (3 * self.average_write + bytes) / 4 };
     }
 
-    pub(in crate::log::partition) fn on_extent_written(&mut self, bytes: u64) {
-        self.extent_bytes += bytes;
+    /// Returns true if recovery could extend the last durable checkpoint over an extent at the drained end.
+    pub(crate) fn is_checkpointed(&self) -> bool {
+        self.coverage == Coverage::Durable
     }
 
-    /// Records that the checkpoint in progress covers all extents so far.
-    pub(in crate::log::partition) fn on_flushed(&mut self) {
-        self.flushed_extent_bytes = self.extent_bytes;
+    /// Records a drain or a truncation. No extent may follow until a checkpoint covers it.
+    pub(in crate::log::partition) fn on_state_changed(&mut self) {
+        self.coverage = Coverage::Missing;
+    }
+
+    /// Records that the checkpoint in progress has the log's current state.
+    pub(in crate::log::partition) fn on_captured(&mut self) {
+        if self.coverage == Coverage::Missing {
+            self.coverage = Coverage::Captured;
+        }
     }
 
     /// Records that the checkpoint in progress has become durable.
     pub(in crate::log::partition) fn on_checkpoint(&mut self) {
-        let flushed = std::mem::take(&mut self.flushed_extent_bytes);
-        assert!(
-            flushed <= self.extent_bytes,
-            "a checkpoint must not cover more bytes of direct segment writes than the log has made"
-        );
-        self.extent_bytes -= flushed;
+        if self.coverage == Coverage::Captured {
+            self.coverage = Coverage::Durable;
+        }
     }
 }

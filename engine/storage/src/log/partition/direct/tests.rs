@@ -87,7 +87,10 @@ async fn append_all(io: Io, seen: Progress) -> io::Result<()> {
                 let should_continue =
                     || seen.durable.get() < seen.stops_at.get() || seen.durable.get() > seen.stops_at.get() + 5;
                 let slots = OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
-                let result = write_queued(&writer_io, &log, &journal, &slots, &should_continue).await;
+                let device = Device::default();
+                let mut writer = DirectWriter::new(&writer_io, &log, &journal, &slots, &device, &should_continue);
+                let result = write_queued(&mut writer).await;
+                writer.close_queue().await;
                 seen.write_failed.set(seen.write_failed.get() || result.is_err());
                 seen.drained.set(log.borrow().drained_end_offset());
             });
@@ -96,6 +99,21 @@ async fn append_all(io: Io, seen: Progress) -> io::Result<()> {
         io.sleep(Duration::from_micros(100)).await;
     }
     std::future::pending().await
+}
+
+/// Runs `writer` until it finishes. The checkpoints are not stored, so recovery finds all entries in the journal.
+async fn write_queued(writer: &mut DirectWriter<'_>) -> io::Result<()> {
+    loop {
+        match writer.write_some().await? {
+            WriterState::Finished => return Ok(()),
+            WriterState::NeedsCheckpoint => {
+                writer.flush_earlier().await?;
+                drain::state_if_flushed(writer.log, true).expect("the log has been flushed");
+                writer.log.borrow_mut().on_checkpoint();
+            }
+            WriterState::Writing | WriterState::Rolled => {}
+        }
+    }
 }
 
 fn append(log: &SharedLog, journal: &Journal, number: i64) {
@@ -271,7 +289,8 @@ fn unwritable_segment_block_loses_no_batches() {
 fn chunk_split_at_segment_end_keeps_only_its_remainder() {
     let mut direct = BypassQueue::default();
     for number in 0..3 {
-        let copy = direct.push(&Arena::new(u64::MAX), 0, number..number + 1, &batch(number), 0);
+        direct.reserve(&Arena::new(u64::MAX), 0, batch(number).len(), 0);
+        let copy = direct.push(number..number + 1, &batch(number), 0);
         crate::record::batch::set_base_offset(copy, number);
     }
     direct.select(&[], 1);

@@ -68,7 +68,8 @@ impl Fixture {
     fn drain(&self) -> io::Result<()> {
         let log = self.log.clone();
         self.world.block_on(self.node, |io| async move {
-            drain(&io, &log, &OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default())).await
+            let slots = OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
+            drain(&io, &log, &slots, &Pacing::urgent(&Device::default())).await
         })
     }
 
@@ -123,7 +124,7 @@ fn deleted_log_releases_resources_while_still_referenced() {
 fn checkpointed_segment_is_durable_despite_earlier_failures() {
     for seed in 0..50 {
         let mut fixture = Fixture::new(seed);
-        fixture.push(4);
+        fixture.push(MAX_PENDING_RANGES + 2);
         fixture.drain().expect("the disk has space");
         // On a full disk the index write is deferred.
         let is_disk_full = seed % 2 == 0;
@@ -137,8 +138,8 @@ fn checkpointed_segment_is_durable_despite_earlier_failures() {
             fixture.world.set_faults(Faults::none());
         }
         let record = fixture.flush().expect("space for the batches is already allocated");
-        assert_eq!(fixture.log.borrow().is_dirty(), is_disk_full, "the next flush writes the index");
-        assert_eq!(record.drained_end_offset, 4);
+        assert_eq!(record.segments[0].pending().is_empty(), !is_disk_full, "the checkpoint keeps unwritten entries");
+        assert_eq!(record.drained_end_offset, MAX_PENDING_RANGES as i64 + 2);
         fixture.world.crash(fixture.node, CrashKind::PowerLoss);
         fixture.world.run_for(Duration::from_secs(1));
         let content = fixture.world.file_content(fixture.node, &record.segments[0].log_path(Path::new(DIR)));
@@ -233,21 +234,53 @@ fn unwritable_segment_is_abandoned() {
 }
 
 #[test]
-fn extent_bytes_count_until_checkpoint_is_durable() {
+fn extents_wait_for_a_checkpoint_that_began_after_the_last_drain() {
     let mut fixture = Fixture::new(1);
-    fixture.push(1);
+    for is_drained_meanwhile in [true, false] {
+        fixture.push(1);
+        fixture.drain().expect("the disk has space");
+        fixture.flush().expect("the disk has space");
+        assert!(!fixture.log.borrow().bypass.is_checkpointed());
+        if is_drained_meanwhile {
+            fixture.push(1);
+            fixture.drain().expect("the disk has space");
+        }
+        fixture.log.borrow_mut().on_checkpoint();
+        assert_eq!(fixture.log.borrow().bypass.is_checkpointed(), !is_drained_meanwhile);
+    }
+}
+
+#[test]
+fn index_entries_from_a_checkpoint_reject_a_misdirected_write() {
+    let mut fixture = Fixture::new(1);
+    fixture.push(4);
     fixture.drain().expect("the disk has space");
-    fixture.log.borrow_mut().bypass.on_extent_written(40_000);
-    fixture.flush().expect("the disk has space");
-    // No checkpoint was written after the flush, so recovery would still read all extents.
-    assert_eq!(fixture.log.borrow().bypass.extent_bytes(), 40_000);
-    fixture.log.borrow_mut().bypass.on_extent_written(1_000);
-    fixture.flush().expect("the disk has space");
-    fixture.log.borrow_mut().bypass.on_extent_written(500);
-    fixture.log.borrow_mut().on_checkpoint();
-    assert_eq!(
-        fixture.log.borrow().bypass.extent_bytes(),
-        500,
-        "extents written after the flush count until the next checkpoint"
-    );
+    let record = fixture.flush().expect("the disk has space");
+    fixture.world.crash(fixture.node, CrashKind::TotalPowerLoss);
+    let index = fixture.world.file_content(fixture.node, &record.segments[0].index_path(Path::new(DIR)));
+    assert_eq!(index, Some(Vec::new()), "a few entries cost no write to the index file");
+    // Replace the first batch with a valid one that has the same offset and size.
+    let path = record.segments[0].log_path(Path::new(DIR));
+    let mut content = fixture.world.file_content(fixture.node, &path).expect("the segment exists");
+    let mut foreign = BatchBuilder::new();
+    foreign.append(1, None, Some(&[99; 40_000]), &[]);
+    content[..foreign.size()].copy_from_slice(&foreign.finish());
+    fixture.world.put_file(fixture.node, &path, &content);
+    fixture.restart(&record);
+    assert_eq!([0, 1].map(|offset| fixture.read(offset).expect("readable")), [None, Some(1)], "a foreign batch");
+    // The entries reach the file together with later ones.
+    fixture.push(MAX_PENDING_RANGES);
+    fixture.drain().expect("the disk has space");
+    let record = fixture.flush().expect("the disk has space");
+    assert_eq!(record.segments[0].pending(), []);
+    fixture.restart(&record);
+    assert_eq!([0, 1, 18].map(|offset| fixture.read(offset).expect("readable")), [None, Some(1), Some(18)]);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "a foreign batch")]
+fn planted_loss_of_pending_index_entries_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::IndexEntriesNotCheckpointed));
+    index_entries_from_a_checkpoint_reject_a_misdirected_write();
 }

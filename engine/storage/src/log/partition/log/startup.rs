@@ -5,6 +5,8 @@ use bytes::Bytes;
 use super::Log;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
+use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::recovery::append_times::TimeSpan;
 use crate::record::batch::batches;
 
 impl Log {
@@ -14,6 +16,38 @@ impl Log {
     /// The broker begins a new journal at each startup. The batches are written to that one, `journal`, and count as
     /// durable once the write completes.
     pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
+        self.apply_recovered(entry, bytes);
+        self.bypass.backlog += bytes.len();
+        journal.append(
+            self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s),
+            bytes,
+            |_| {},
+        );
+    }
+
+    /// Extends the log over the batches of an extent, which stay where they are. The caller must add them to their
+    /// segment, together with the returned aborted transactions.
+    pub(in crate::log::partition) fn replay_in_place(
+        &mut self,
+        entry: &Entry,
+        bytes: &[u8],
+    ) -> Vec<AbortedTransaction> {
+        assert!(
+            self.durable_end_offset == self.log_end_offset && self.undrained.bytes() == 0,
+            "{}: an extent must not follow batches that are only in the journal",
+            self.name
+        );
+        self.apply_recovered(entry, bytes);
+        let span = TimeSpan { offset: entry.base_offset, first_s: entry.received_s, last_s: entry.received_s };
+        self.append_times.record(span, entry.end_offset);
+        self.durable_end_offset = entry.end_offset;
+        self.prune_ended_transactions();
+        let runs = std::iter::once(bytes).filter(|_| !planted!(ExtentProducersNotCheckpointed));
+        self.advance_drained_end(runs, entry.end_offset)
+    }
+
+    /// Moves the log end, the leader epochs and the producer state over recovered batches.
+    fn apply_recovered(&mut self, entry: &Entry, bytes: &[u8]) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery returns only complete batches");
             self.forget_empty_epochs(batch.base_offset());
@@ -23,15 +57,12 @@ impl Log {
             }
             self.update_producer_state(&batch, batch.base_offset());
         }
-        let entry = self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s);
         assert_eq!(
             entry.base_offset, self.log_end_offset,
             "{}: recovered entries must have contiguous offsets",
             self.name
         );
         self.log_end_offset = entry.end_offset;
-        self.bypass.backlog += bytes.len();
-        journal.append(entry, bytes, |_| {});
     }
 
     /// Sets the log's owner epoch, a number that must increase at each broker startup.

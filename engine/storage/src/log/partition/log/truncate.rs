@@ -169,6 +169,7 @@ impl Log {
         self.untracked_markers_end = end;
         self.undrained.sub(self.undrained.bytes());
         self.undrained.add(undrained);
+        self.bypass.on_state_changed();
         (self.dirty, self.forward_copies) = (true, 0);
         self.check_ends();
     }

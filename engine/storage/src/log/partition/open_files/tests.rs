@@ -63,7 +63,7 @@ async fn drain_all(io: Io, logs: Vec<SharedLog>, slots: OpenFileSlots) -> io::Re
     for log in &logs {
         let (io_task, log, slots, ended) = (io.clone(), log.clone(), slots.clone(), ended.clone());
         io.spawn(Class::Background, async move {
-            let result = drain::drain(&io_task, &log, &slots).await;
+            let result = drain::drain(&io_task, &log, &slots, &drain::Pacing::urgent(&Default::default())).await;
             ended.borrow_mut().push(result);
         });
     }
@@ -134,7 +134,11 @@ fn losing_a_closed_segment_affects_only_its_log() {
     logs.iter().for_each(|log| push(log, 0));
     for log in &logs {
         let (log, slots) = (log.clone(), slots.clone());
-        world.block_on(node, |io| async move { drain::drain(&io, &log, &slots).await }).expect("no faults");
+        world
+            .block_on(node, |io| async move {
+                drain::drain(&io, &log, &slots, &drain::Pacing::urgent(&Default::default())).await
+            })
+            .expect("no faults");
     }
     // The second log now holds the only slot.
     assert!(logs[0].borrow().segments.active.is_none() && logs[1].borrow().segments.active.is_some());

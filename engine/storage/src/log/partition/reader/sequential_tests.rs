@@ -8,7 +8,7 @@ use super::*;
 use crate::io::sim::{Faults, NodeId, World};
 use crate::limits::segment_descriptors;
 use crate::log::journal::commit_group::{Entry, EntryKind};
-use crate::log::partition::drain::drain;
+use crate::log::partition::drain::{Pacing, drain};
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::protocol::Uuid;
@@ -58,7 +58,7 @@ impl Fixture {
         let (log, slots) = (Rc::new(RefCell::new(log)), OpenFileSlots::new(1, &self.memory, Notify::default()));
         self.world.block_on(self.node, |io| async move {
             io.create_dir(Path::new(data_dir)).await.expect("no faults");
-            drain(&io, &log, &slots).await.expect("no faults");
+            drain(&io, &log, &slots, &Pacing::urgent(&Default::default())).await.expect("no faults");
             log.borrow_mut().evict_before(i64::MAX);
             log
         })

@@ -1,0 +1,224 @@
+//! Drains logs continuously, at a pace that leaves the device to the writes that producers wait for.
+//!
+//! A log is due when it has [`DRAIN_BYTES`], and once in every *drain window*, a number of bytes written to the journal.
+//! Each log has its own fixed place in that cycle. Thousands of logs that fill at the same rate are therefore drained
+//! evenly over time, each with a whole window's batches, and a checkpoint finds the old journal files already drained.
+//! Their segments are flushed in small groups, because the filesystem combines concurrent flushes.
+//!
+//! A drain becomes urgent as the journal moves on while it waits, and as memory or journal files run short. Housekeeping
+//! drains any log that would hold up a checkpoint, so this module is never needed for progress.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::LogStore;
+use super::disk_errors::DiskHealth;
+use crate::io::Class;
+use crate::limits::{COPY_FORWARD_BYTES, DRAIN_BYTES, JOURNAL_FILES, NODE_DRAIN_WINDOW_BYTES, TAIL_EVICTION_BATCH};
+use crate::log::partition::drain::{self, Pacing};
+use crate::log::partition::{DirtyList, SharedLog};
+use crate::log::{Log, PartitionId};
+use crate::record::crc;
+use crate::shard::context::ShardContext;
+
+/// The most full journal files that undrained batches may keep in use. Of the others, one is being written, one is the
+/// spare, and one waits for a checkpoint.
+const MAX_KEPT_FILES: u64 = JOURNAL_FILES as u64 - 3;
+
+/// The time after which a drain is urgent in any case. Other shards could otherwise use up the device's budget.
+const MAX_PACED_TIME: Duration = Duration::from_secs(1);
+
+/// Decides when each log of a shard is drained, and runs those drains.
+pub(crate) struct Drainer {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    health: Rc<DiskHealth>,
+    /// The logs with undrained batches, by the journal position at which they are due. A position is a value of
+    /// `Journal::written_bytes`.
+    aging: RefCell<BTreeSet<(u64, PartitionId)>>,
+    /// The logs that are due, oldest first, each with the journal position at which it became due.
+    due: RefCell<VecDeque<(u64, PartitionId)>>,
+    /// Drained logs that will probably not be drained again before the next checkpoint.
+    unflushed: RefCell<Vec<PartitionId>>,
+    drains: Cell<usize>,
+    flushes: Cell<usize>,
+    /// False during startup, when no segment may be written.
+    is_started: Cell<bool>,
+}
+
+impl Drainer {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, health: &Rc<DiskHealth>) -> Drainer {
+        Drainer {
+            context: context.clone(),
+            store: store.clone(),
+            health: health.clone(),
+            aging: RefCell::default(),
+            due: RefCell::default(),
+            unflushed: RefCell::default(),
+            drains: Cell::default(),
+            flushes: Cell::default(),
+            is_started: Cell::default(),
+        }
+    }
+
+    /// Allows drains, once startup has saved the recovered logs in a checkpoint.
+    pub(super) fn start(&self) {
+        self.is_started.set(true);
+    }
+
+    /// Returns true if no drain or flush is running.
+    pub(super) fn is_idle(&self) -> bool {
+        self.drains.get() == 0 && self.flushes.get() == 0
+    }
+
+    /// Returns the drain window in bytes. A batch waits for up to 11/8 of it, and half of it is undrained on average.
+    fn window(&self) -> u64 {
+        let by_journal = self.context.journal.file_bytes() * MAX_KEPT_FILES * 8 / 11;
+        let by_memory = self.store.tails.undrained_limit() as u64 * 5 / 4;
+        by_journal.min(by_memory).min(NODE_DRAIN_WINDOW_BYTES / self.context.shards as u64)
+    }
+
+    /// Returns the number of full journal files that may hold batches which are not due yet.
+    pub(super) fn kept_files(&self) -> u64 {
+        (self.window() * 11 / 8).div_ceil(self.context.journal.file_bytes()).min(MAX_KEPT_FILES)
+    }
+
+    /// Schedules the drain of `log`, which has batches that are only in the journal.
+    pub(in crate::shard) fn schedule(&self, log: &mut Log) {
+        if log.undrained_bytes() >= DRAIN_BYTES {
+            self.mark_due(log);
+        } else if log.lists.join(DirtyList::Aging) {
+            let window = self.window();
+            // Multiples of the golden ratio spread the partitions of a topic evenly.
+            let hash = crc::of(&log.id.topic_id.0).wrapping_add((log.id.partition as u32).wrapping_mul(0x9E37_79B9));
+            let place = (u64::from(hash) * window) >> 32;
+            let earliest = self.context.journal.written_bytes() + window / 8;
+            self.aging.borrow_mut().insert(((earliest + place).next_multiple_of(window) - place, log.id));
+        }
+    }
+
+    fn mark_due(&self, log: &mut Log) {
+        if log.lists.join(DirtyList::DrainDue) {
+            self.due.borrow_mut().push_back((self.context.journal.written_bytes(), log.id));
+        }
+    }
+
+    fn log(&self, id: PartitionId) -> Option<SharedLog> {
+        self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone())
+    }
+
+    /// Forgets the logs that the shard no longer has.
+    pub(super) fn remove_deleted(&self) {
+        let partitions = self.context.partitions.borrow();
+        self.aging.borrow_mut().retain(|(_, id)| partitions.contains_key(id));
+        self.due.borrow_mut().retain(|(_, id)| partitions.contains_key(id));
+    }
+
+    /// Starts as many of the drains that are due as their urgency calls for.
+    pub(in crate::shard) fn start_due(self: &Rc<Self>) {
+        let position = self.context.journal.written_bytes();
+        while self.aging.borrow().first().is_some_and(|(due_at, _)| *due_at <= position) {
+            let first = self.aging.borrow_mut().pop_first();
+            let Some(log) = first.and_then(|(_, id)| self.log(id)) else { continue };
+            let mut log = log.borrow_mut();
+            log.lists.leave(DirtyList::Aging);
+            if log.undrained_bytes() >= COPY_FORWARD_BYTES {
+                self.mark_due(&mut log);
+            }
+        }
+        loop {
+            let Some((due_at, id)) = self.due.borrow().front().copied().filter(|_| self.may_write()) else { return };
+            let max_drains = 1.0 + self.urgency(due_at).min(1.0) * (self.store.descriptors.drains - 1) as f64;
+            if self.drains.get() >= max_drains as usize {
+                return;
+            }
+            self.due.borrow_mut().pop_front();
+            let Some(log) = self.log(id) else { continue };
+            self.drains.update(|drains| drains + 1);
+            self.context.io.spawn(Class::Background, self.clone().run_drain(log, due_at));
+        }
+    }
+
+    /// Returns the drained bytes without a checkpoint that a startup can copy in addition to the undrained ones.
+    fn max_uncheckpointed(&self) -> usize {
+        self.store.tails.undrained_limit() * 3 / 5
+    }
+
+    /// Returns true if a startup would have to copy too many batches that are already drained.
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        self.store.tails.undrained_total().uncheckpointed() > self.max_uncheckpointed() / 2
+    }
+
+    /// On a full disk, only housekeeping drains, because it first secures the startup reserve. While a checkpoint is
+    /// late, undrained batches accumulate and hold producers back.
+    fn may_write(&self) -> bool {
+        let is_within_limit = self.store.tails.undrained_total().uncheckpointed() <= self.max_uncheckpointed();
+        let has_space = self.health.accepts_appends() && !self.health.reserve().needs_growth();
+        self.is_started.get() && is_within_limit && has_space
+    }
+
+    /// Returns the urgency of a drain that became due at the journal position `due_at`; 1 or more allows no delay.
+    fn urgency(&self, due_at: u64) -> f64 {
+        let ShardContext { journal, stopping, .. } = &*self.context;
+        if stopping.get() || journal.files_in_use() as u64 > MAX_KEPT_FILES + 2 || self.store.tails.is_short_of_memory()
+        {
+            return 1.0;
+        }
+        4.0 * (journal.written_bytes() - due_at) as f64 / self.window() as f64
+    }
+
+    async fn run_drain(self: Rc<Self>, log: SharedLog, due_at: u64) {
+        let is_small = log.borrow().undrained_bytes() < DRAIN_BYTES;
+        let is_wanted = self.may_write() && !log.borrow().is_broken() && !log.borrow().bypass.is_active();
+        let began = self.context.io.now();
+        let urgency = || self.urgency(due_at) + self.context.io.now().since(began).div_duration_f64(MAX_PACED_TIME);
+        let result = if is_wanted { self.drain(&log, &urgency).await } else { Ok(()) };
+        log.borrow_mut().lists.leave(DirtyList::DrainDue);
+        if result.is_err() {
+            self.health.handle_io_error("writing records from the journal to a segment file", result).await;
+        } else if is_wanted && is_small {
+            self.flush_soon(log.borrow().id);
+        }
+        self.drains.update(|drains| drains - 1);
+        self.store.drained.notify();
+        self.start_due();
+    }
+
+    /// Drains `log`. Returns an error that affects the whole shard. One that affects only this log is handled here.
+    pub(super) async fn drain(&self, log: &SharedLog, urgency: &dyn Fn() -> f64) -> io::Result<()> {
+        let device = self.store.data_dirs.device_of(log.borrow().dir());
+        let result = drain::drain(&self.context.io, log, &self.store.open_files, &Pacing { device, urgency }).await;
+        self.store.tails.evict(TAIL_EVICTION_BATCH);
+        self.store.apply_retention(&self.context, log, None);
+        self.health.handle_log_io_error(log, result)
+    }
+
+    fn flush_soon(self: &Rc<Self>, id: PartitionId) {
+        let mut unflushed = self.unflushed.borrow_mut();
+        let group = self.store.descriptors.flushes;
+        // If the flushes fall far behind, the checkpoint does the rest.
+        if unflushed.len() < 16 * group {
+            unflushed.push(id);
+        }
+        if unflushed.len() < group || self.flushes.get() > 0 {
+            return;
+        }
+        for log in unflushed.drain(..group).filter_map(|id| self.log(id)) {
+            self.flushes.update(|flushes| flushes + 1);
+            self.context.io.spawn(Class::Background, self.clone().run_flush(log));
+        }
+    }
+
+    async fn run_flush(self: Rc<Self>, log: SharedLog) {
+        if self.may_write() {
+            let result = drain::flush_ahead(&self.context.io, &log, &self.store.open_files).await;
+            // After resource exhaustion, the checkpoint repeats the work.
+            let _ = self.health.fail_if_fatal("flushing a segment file", result);
+        }
+        self.flushes.update(|flushes| flushes - 1);
+        self.store.drained.notify();
+    }
+}

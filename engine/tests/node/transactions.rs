@@ -249,10 +249,10 @@ fn lost_abort_marker_does_not_let_the_next_commit_decide() {
         model.finish_transaction(&broker, 0, committed);
     }
     world.crash(node, CrashKind::Kill);
-    let path = std::path::Path::new("/data/t-0/00000000000000000000.log");
+    // The marker's timestamp has rolled the segment.
+    let path = std::path::Path::new("/data/t-0/00000000000000000001.log");
     let mut content = world.file_content(node, path).expect("the segment exists");
-    let marker_at = engine::record::batches(&content).flatten().next().expect("the first batch").total_size();
-    content[marker_at + 30] ^= 1;
+    content[30] ^= 1;
     world.put_file(node, path, &content);
     for _ in 0..2 {
         let broker = Broker::start(world.clone(), node, config.clone(), 1, &[]);

@@ -188,7 +188,8 @@ fn decode_block(mut input: &[u8], output: &mut Output<'_>) -> Option<usize> {
         }
         let offset = usize::from(u16::from_le_bytes(take(&mut input).ok()?));
         let end = match_at + length(&mut input, token & LONG)? + SHORTEST_MATCH;
-        if offset == 0 || offset > match_at || end + LAST_LITERALS > max_size {
+        // The length of a long match can use up the bytes that were counted for the last literals.
+        if offset == 0 || offset > match_at || end + LAST_LITERALS > max_size || input.len() <= LAST_LITERALS {
             return None;
         }
         let out = output.with_space(end);
@@ -411,7 +412,17 @@ mod tests {
             for _ in 0..length(&mut input, token & 15)? + SHORTEST_MATCH {
                 out.push(*out.get(out.len().checked_sub(offset)?)?);
             }
-            (out.len() + LAST_LITERALS <= max_size).then_some(())?;
+            (out.len() + LAST_LITERALS <= max_size && input.len() > LAST_LITERALS).then_some(())?;
+        }
+    }
+
+    #[test]
+    fn block_must_end_with_five_literals_after_a_long_match() {
+        for literals in 0..=LAST_LITERALS {
+            let block =
+                [&[0x1F, b'a', 1, 0][..], &[255; 11], &[9, (literals << 4) as u8], &vec![b'z'; literals]].concat();
+            let decoded = decode_block(&block, &mut Output { buffer: &mut Vec::new(), start: 0, max_size: 1 << 16 });
+            assert_eq!(decoded.is_some(), literals == LAST_LITERALS, "{literals} literals");
         }
     }
 

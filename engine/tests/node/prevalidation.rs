@@ -265,3 +265,20 @@ fn recompressed_batch_is_charged_to_its_request_and_stamped_by_the_owner() {
     assert_eq!(node.produce(receiver, records).error, OK);
     assert!(decompressed(&node.owner) > 100_000, "without memory on the receiving core, the owner recompresses");
 }
+
+#[test]
+fn record_errors_take_little_more_memory_than_their_request() {
+    let node = Node::start(1, 2, &[("cleanup.policy", "compact")]);
+    for codec in [Codec::None, Codec::Gzip] {
+        let mut without_keys = BatchBuilder::new().codec(codec);
+        (0..100).for_each(|_| without_keys.append(0, None, None, &[]));
+        let part = ProducePart { id: node.broker.id(0), records: without_keys.finish().into(), guard: None };
+        let request_bytes = 200 * part.records.len();
+        let parts = (0..200).map(|_| ProducePart { records: part.records.clone(), guard: None, id: part.id }).collect();
+        let results = node.broker.append(-1, parts);
+        assert!(results.iter().all(|result| result.error == ErrorCode::InvalidRecord));
+        let errors = || results.iter().flat_map(|result| &result.details).flat_map(|details| &details.record_errors);
+        let bytes: usize = errors().map(|error| error.message.len()).sum();
+        assert!(errors().count() >= 10 && bytes <= request_bytes + 4096, "{bytes} bytes for {request_bytes}");
+    }
+}

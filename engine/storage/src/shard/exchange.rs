@@ -74,6 +74,13 @@ pub struct ResultAddress {
     index: u32,
 }
 
+impl ResultAddress {
+    /// Returns true for the first batch of a request.
+    pub(super) fn is_first(self) -> bool {
+        self.index == 0
+    }
+}
+
 /// The batches and results that one core sends to another in one message, oldest first.
 #[derive(Default)]
 pub struct ProduceTraffic {

@@ -229,6 +229,17 @@ pub struct Rejected {
 }
 
 impl Rejected {
+    /// Drops the last record errors, and then the message, until they take at most `max_bytes` of memory.
+    pub fn limit_details(&mut self, max_bytes: usize) {
+        self.message.take_if(|message| message.capacity() > max_bytes);
+        let mut bytes = self.message.as_ref().map_or(0, String::capacity);
+        self.record_errors.retain(|error| {
+            bytes += size_of::<RecordError>() + error.message.capacity();
+            bytes <= max_bytes
+        });
+        self.record_errors.shrink_to_fit();
+    }
+
     /// Creates the rejection of a batch that may be valid, but needs too much memory.
     pub fn for_memory() -> Self {
         Self::without_log_start(RejectReason::MessageTooLarge, EXCEEDS_MEMORY)

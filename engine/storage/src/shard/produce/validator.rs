@@ -28,6 +28,9 @@ use crate::shard::partition::BatchRules;
 /// before its deadline, and all would time out.
 const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 
+/// The bytes by which the record errors of a request's first batch may exceed the size of that batch.
+const EXTRA_DETAIL_BYTES: usize = 4 << 10;
+
 /// A batch validation in progress. It returns its buffers with the outcome.
 type PendingValidation = Pin<Box<dyn Future<Output = (Outcome, Scratch)>>>;
 
@@ -78,7 +81,7 @@ impl Validator {
     #[inline]
     pub(super) fn check_cheap(&self, rules: BatchRules, batch: &ProduceBatch, now_ms: i64) -> Outcome {
         let verdict = rules.check(&batch.part, batch.version, now_ms, &mut self.scratch.borrow_mut());
-        Outcome { rules: rules.topic, verdict, cost: 0 }
+        Outcome { rules: rules.topic, verdict: limit_details(verdict, max_detail_bytes(batch)), cost: 0 }
     }
 
     /// Validates a batch for at most one time slice. Never yields.
@@ -185,6 +188,7 @@ fn start(
     let yield_budget = YieldBudget::new(io);
     let records = batch.part.records.clone();
     let version = batch.version;
+    let max_detail_bytes = max_detail_bytes(batch);
     Box::pin(async move {
         let cost = Cell::new(0);
         let work = async |bytes: usize| {
@@ -194,6 +198,21 @@ fn start(
         };
         let append = rules.append(version, now_ms);
         let verdict = check_yielding(&records, &rules.topic, &append, &mut counted.scratch, &work).await;
+        let verdict = limit_details(verdict, max_detail_bytes);
         (Outcome { rules: rules.topic.clone(), verdict, cost: cost.get() }, counted.into_inner())
     })
+}
+
+/// Returns the memory that the record errors of `batch` may take. Only the request's own size is reserved, and the
+/// errors of a compressed batch could be a hundred times larger.
+fn max_detail_bytes(batch: &ProduceBatch) -> usize {
+    batch.part.records.len() + if batch.reply_to.is_first() { EXTRA_DETAIL_BYTES } else { 0 }
+}
+
+#[inline]
+fn limit_details(mut verdict: Result<Checked, Rejected>, max_bytes: usize) -> Result<Checked, Rejected> {
+    if let Err(rejected) = &mut verdict {
+        rejected.limit_details(max_bytes);
+    }
+    verdict
 }

@@ -17,6 +17,9 @@ const MEMORY_PER_SHARD: u64 = 1 << 30;
 /// File descriptors that each shard needs to work well: half for its journal and segments, and half for its runtime
 /// and connections.
 const DESCRIPTORS_PER_SHARD: usize = 128;
+/// File descriptors that a cluster node needs for the square of its shard count. In a cluster of three, its replication
+/// links then take at most a quarter of the limit.
+const DESCRIPTORS_PER_SHARD_PAIR: usize = 16;
 /// The largest size in bytes to which a shard's journal may grow by default. A larger journal makes each drain larger.
 const MAX_JOURNAL_PER_SHARD: u64 = 512 << 20;
 /// The default journals of a node may together grow to this many bytes, or each to half of [`MAX_JOURNAL_PER_SHARD`].
@@ -47,9 +50,13 @@ pub fn max_default_shards(
     memory_bytes: u64,
     descriptors: Option<usize>,
     cpu_quota: Option<f64>,
+    is_clustered: bool,
 ) -> (usize, &'static str) {
     let by_memory = ((memory_bytes / MIN_MEMORY_PER_CORE) as usize, "--memory");
-    let by_descriptors = descriptors.map_or(usize::MAX, |limit| limit / DESCRIPTORS_PER_SHARD);
+    let by_descriptors = descriptors.map_or(usize::MAX, |limit| {
+        let by_links = if is_clustered { (limit / DESCRIPTORS_PER_SHARD_PAIR).isqrt() } else { usize::MAX };
+        by_links.min(limit / DESCRIPTORS_PER_SHARD)
+    });
     let by_quota = (cpu_quota.map_or(usize::MAX, |cpus| cpus as usize), "the cgroup CPU quota");
     let (shards, setting) =
         by_memory.min(by_quota).min((by_descriptors, "the open file limit (ulimit -n, LimitNOFILE=)"));
@@ -163,9 +170,10 @@ mod tests {
 
     #[test]
     fn default_shards_fit_into_memory_and_descriptors() {
-        assert_eq!(max_default_shards(512 << 20, None, None), (16, "--memory"));
-        assert_eq!(max_default_shards(64 << 30, Some(4096), None).0, 32);
-        assert_eq!(max_default_shards(1, Some(1), None).0, 1);
+        assert_eq!(max_default_shards(512 << 20, None, None, false), (16, "--memory"));
+        assert_eq!(max_default_shards(64 << 30, Some(4096), None, false).0, 32);
+        assert_eq!(max_default_shards(64 << 30, Some(4096), None, true).0, 16);
+        assert_eq!(max_default_shards(1, Some(1), None, true).0, 1);
         assert_eq!(default_memory(1 << 30, 16), 512 << 20);
     }
 }

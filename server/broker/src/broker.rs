@@ -3,7 +3,7 @@
 //! Invariant: a [`Broker`] shares with other cores only values that are `Send` and documented as shared. This module
 //! knows nothing of the wire format or of files.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -25,6 +25,7 @@ use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
 use engine::metadata::image::LocalImage;
 use engine::metadata::image::MetadataImage;
+use engine::metadata::slots::Role;
 use engine::node::remote_admin::RemoteAdmin;
 use engine::node::{Core, NodeConfig};
 use engine::protocol::MAX_ELEMENTS;
@@ -168,6 +169,8 @@ pub struct Broker {
     /// The memory pool for decoding large requests. ListOffsets and DeleteRecords have a separate pool, because they
     /// can hold their memory for a long time.
     pub large_requests: LargeRequestPool,
+    /// True once this core has warned that the links to other brokers need most of the file descriptors.
+    pub(crate) has_warned_of_links: Cell<bool>,
 }
 
 /// Configs that are read once at startup; changing them requires a restart.
@@ -243,6 +246,7 @@ impl Broker {
             memory_pressure: Notify::default(),
             large_log_requests: LargeRequestPool::default(),
             large_requests: LargeRequestPool::default(),
+            has_warned_of_links: Cell::default(),
         })
     }
 
@@ -271,17 +275,24 @@ impl Broker {
         let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
         let per_core = max_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
         let max = max.min(self.config.node.serving_cores() * per_core.min(CONNECTIONS_PER_CORE));
-        // Each shard has two connections to each broker, as does the metadata core.
-        let inter_node = |all| {
-            if self.config.node.cluster.is_some() {
-                max_unauthenticated_peers(all) + 2 * cores * image.brokers.len()
-            } else {
-                0
-            }
-        };
-        max.min(
-            self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores, inter_node(all))),
-        )
+        let for_clients = |all| connection_descriptors(all, cores, self.inter_node_descriptors(all));
+        max.min(self.config.node.descriptors.map_or(usize::MAX, for_clients))
+    }
+
+    /// Returns how many of the process's `all` file descriptors the connections to other nodes may need.
+    pub(crate) fn inter_node_descriptors(&self, all: usize) -> usize {
+        if self.config.node.cluster.is_none() {
+            return 0;
+        }
+        let image = self.image();
+        let own_id = self.config.node.node_id;
+        let shards = self.core.shards();
+        let on_shard =
+            |shard| [Role::PreferredLeader, Role::Follower].map(|role| image.shard_counts.get(own_id, shard, role));
+        let replicas = (0..shards).flat_map(on_shard).map(|count| count as usize).sum();
+        let peers = image.brokers.iter().filter(|(id, _)| **id != own_id).map(|(_, broker)| broker.counted_shards());
+        // The metadata core has two connections to each node.
+        max_unauthenticated_peers(all) + 2 * image.brokers.len() + link_descriptors(shards, peers, replicas)
     }
 
     /// Returns the advertised endpoint of broker `id` for `listener`. Returns `None` if there is none or the broker is
@@ -322,6 +333,16 @@ pub fn connection_bytes(has_tls: bool) -> usize {
     if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES }
 }
 
+/// Returns the number of replication links to expect on a broker with `shards` shards and `replicas` replicas. `peers`
+/// has the shard count of each other broker.
+///
+/// Any two shards of different brokers can have a link in each direction. A replica needs up to four, with replication
+/// factor 3 and changes of the leader. Each shard may need some more for requests.
+fn link_descriptors(shards: usize, peers: impl Iterator<Item = usize>, replicas: usize) -> usize {
+    let (count, peer_shards) = peers.fold((0, 0), |(count, sum), shards| (count + 1, sum + shards));
+    (2 * shards * peer_shards).min(4 * replicas + 2 * shards * count)
+}
+
 /// Returns how many of the process's `all` file descriptors client connections may use.
 ///
 /// Descriptors for log files, each core's runtime and inter-node connections are set aside first. The result never
@@ -340,5 +361,11 @@ mod tests {
         assert_eq!(connection_descriptors(1024, 3, 34), 512 - 64 - 34);
         assert_eq!(connection_descriptors(64, 3, 0), limits::MIN_CONNECTIONS);
         assert!(connection_descriptors(1 << 20, 65, 0) > 500_000);
+    }
+
+    #[test]
+    fn links_grow_with_the_replicas_up_to_every_pair_of_shards() {
+        let links = [0, 100, 100_000].map(|replicas| link_descriptors(32, [32, 16].into_iter(), replicas));
+        assert_eq!(links, [128, 528, 2 * 32 * 48]);
     }
 }

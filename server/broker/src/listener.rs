@@ -196,6 +196,7 @@ fn connection_usage(broker: &Broker, index: usize) -> [Usage; 2] {
 
 /// Publishes the use of the fullest connection limit, and of the address with the most connections.
 pub(crate) fn sample_limits(broker: &Broker) {
+    warn_of_links(broker);
     let limits = &broker.io().stats().limits;
     let all = (0..broker.config.security.listeners.len()).flat_map(|index| connection_usage(broker, index));
     let fullest = all.reduce(|fullest, next| if next.ratio() > fullest.ratio() { next } else { fullest });
@@ -210,6 +211,21 @@ pub(crate) fn sample_limits(broker: &Broker) {
     let largest = largest.map(|(count, ip)| (count, ip.to_string()));
     let largest = largest.as_ref().map(|(count, ip)| (*count, ip.as_str()));
     limits[Limit::ConnectionsPerIp].sample_largest(largest, capacity as usize);
+}
+
+/// Warns once if the connections to other nodes can take most of the descriptors that the logs leave.
+fn warn_of_links(broker: &Broker) {
+    let Some(limit) = broker.config.node.descriptors else { return };
+    let links = broker.inter_node_descriptors(limit);
+    if links > limit / 3 && !broker.has_warned_of_links.replace(true) {
+        tracing::warn!(
+            limit,
+            links,
+            "the connections to other brokers need much of the open file limit, so few client connections are accepted, \
+             and replication may fail; raise the limit to at least {} (ulimit -n, LimitNOFILE=), or use fewer --cores",
+            4 * links
+        );
+    }
 }
 
 async fn wait_for_capacity(broker: &Broker, index: usize) {

@@ -49,7 +49,8 @@ pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, 
     plan.shards.retain(|_| settings.is_broker);
     let default_memory = || cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY) / 2;
     let memory_bytes = settings.memory_bytes.unwrap_or_else(default_memory);
-    let (max, setting) = sizing::max_default_shards(memory_bytes, host.descriptors, cgroup::cpu_quota(host));
+    let (max, setting) =
+        sizing::max_default_shards(memory_bytes, host.descriptors, cgroup::cpu_quota(host), settings.cluster.is_some());
     if settings.is_dev && settings.cores.is_none() {
         plan.shards.truncate(1);
     }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use super::Shard;
 use super::partition::Partition;
 use super::storage::hung_disks::HungDisks;
-use crate::io::local::Notify;
+use crate::io::local::{FifoLock, Notify};
 use crate::io::{Instant, Io, YieldBudget};
 use crate::limits::JOURNAL_FILES;
 use crate::link::frame::Sender;
@@ -57,6 +57,8 @@ pub struct Cluster {
     /// incoming ones.
     links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     leader_links: RefCell<BTreeMap<(i32, usize), Rc<LeaderLink>>>,
+    /// The locks that limit the frames which this shard receives at a time, by broker id and lane.
+    receive_lanes: RefCell<BTreeMap<(i32, usize), Rc<FifoLock>>>,
     /// The most recent loss of a connection to each broker, by broker id. Holds the broker's incarnation id, which
     /// identifies one run of its process, and the time of the loss.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
@@ -118,6 +120,7 @@ impl Cluster {
             lease_state: Rc::new(LeaseState { io: io.clone(), contacts: RefCell::new(LeaderLease::new(timing.lease)) }),
             links: RefCell::default(),
             leader_links: RefCell::default(),
+            receive_lanes: RefCell::default(),
             lost: RefCell::default(),
             stale_image: Cell::default(),
             needs_tick: RefCell::default(),

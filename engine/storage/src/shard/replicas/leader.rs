@@ -94,13 +94,14 @@ impl Shard {
         let yield_budget = YieldBudget::new(&self.context.io);
         loop {
             link.due.wait_non_empty().await;
-            link.wait_for_capacity(FRAME_BYTES).await;
+            link.wait_for_capacity(self.cluster().send_bytes(link, FRAME_BYTES)).await;
+            let max_bytes = self.cluster().send_bytes(link, FRAME_BYTES);
             let (mut appends, mut bytes, mut cost) = (Vec::new(), 0, 0);
-            while bytes < FRAME_BYTES
+            while bytes < max_bytes
                 && let Some(id) = link.due.pop()
             {
                 cost += 1;
-                match self.add_from_memory(link, id, FRAME_BYTES - bytes, &mut appends) {
+                match self.add_from_memory(link, id, max_bytes - bytes, &mut appends) {
                     SendOutcome::Nothing => {}
                     SendOutcome::Bytes(added) => {
                         bytes += APPEND_OVERHEAD_BYTES + added;
@@ -216,11 +217,11 @@ impl Shard {
     pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
             link.catching_up.wait_non_empty().await;
-            link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
+            link.wait_for_capacity(self.cluster().send_bytes(link, CATCH_UP_READ_BYTES)).await;
             let Some(id) = link.catching_up.pop() else { continue };
             // A partition that has become throttled moves to the other queue at the next tick.
             if self.to_send(link, id).is_some_and(|(_, throttles)| throttles == Throttles::default()) {
-                self.send_piece(link, id, CATCH_UP_READ_BYTES).await;
+                self.send_piece(link, id, self.cluster().send_bytes(link, CATCH_UP_READ_BYTES)).await;
             }
         }
     }

@@ -44,9 +44,17 @@ use crate::version::VersionOffer;
 /// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
 /// applies backpressure: it stops reading the batches that the leader pushes, and queues no more keep-alives.
 const MAX_UNSENT_RESPONSE_BYTES: usize = 1 << 20;
+/// The size from which a frame waits for one of the [`RECEIVE_LANES`].
+const MIN_LIMITED_FRAME_BYTES: usize = 16 << 10;
+/// The number of larger frames that a shard holds at a time from one broker, however many links that broker has to it.
+const RECEIVE_LANES: usize = 2;
+/// The least to which [`Cluster::send_bytes`] reduces a size.
+const MIN_SEND_BYTES: usize = 32 << 10;
 /// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
 const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+/// The delay between attempts to connect to a broker that is fenced.
+const FENCED_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// The body of a message between shards of different brokers.
 #[derive(Debug)]
@@ -188,6 +196,20 @@ impl Cluster {
     fn greeting(&self, context: &ShardContext) -> Greeting {
         let offer = VersionOffer::new(features::version(&context.image()), context.settings.max_version());
         Greeting { sender: self.own, offer }
+    }
+
+    /// Returns how much of `max_bytes` a frame on `link` may have. The shard's other links to the same broker that have
+    /// unsent frames reduce that, so that a slow follower holds little memory however many shards it has.
+    pub(super) fn send_bytes(&self, link: &Link, max_bytes: usize) -> usize {
+        let links = self.links.borrow();
+        let to_broker = links.range((link.broker, 0)..=(link.broker, usize::MAX));
+        let busy = to_broker.filter(|((_, shard), other)| *shard != link.shard && other.outbox.bytes() > 0).count();
+        (max_bytes / busy.max(1)).max(MIN_SEND_BYTES)
+    }
+
+    /// Returns the lock that the link from `route.from` of `broker` holds while it has a large frame.
+    fn receive_lane(&self, broker: i32, route: Route) -> Rc<FifoLock> {
+        self.receive_lanes.borrow_mut().entry((broker, route.from as usize % RECEIVE_LANES)).or_default().clone()
     }
 
     /// Notifies the `former` leader of a partition that a newer leader epoch exists. If this shard's image does not
@@ -366,7 +388,15 @@ impl Shard {
             }
             link.outbox.clear();
             link.in_flight.take();
-            or(async { drop(retargeted().await) }, self.context.io.sleep_until(began + RECONNECT_DELAY)).await;
+            // A node can have thousands of links to a broker that is down. Its next registration ends this wait.
+            let is_down = || self.context.image().is_fenced(link.broker);
+            let delay = async {
+                self.context.io.sleep_until(began + RECONNECT_DELAY).await;
+                while is_down() && self.context.io.now() < began + FENCED_RECONNECT_DELAY {
+                    self.context.io.sleep(RECONNECT_DELAY).await;
+                }
+            };
+            or(async { drop(retargeted().await) }, delay).await;
         }
     }
 
@@ -553,12 +583,16 @@ impl Shard {
         let yield_budget = YieldBudget::new(&self.context.io);
         let max_bytes = |from: Sender| (from == leader_link.from).then_some(MAX_FRAME_BYTES);
         let mut reader = FrameReader::new(&self.context.io, stream);
+        let lane = self.cluster().receive_lane(leader_link.broker(), leader_link.route);
+        // An oversized frame waits for a permit instead.
+        let limited_bytes = MIN_LIMITED_FRAME_BYTES..=self.context.memory_budget.oversized_bytes();
         loop {
             leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
             let header = reader.read_accepted_header(max_bytes).await?;
             if header.body_bytes == 0 {
                 continue;
             }
+            let _turn = if limited_bytes.contains(&header.body_bytes) { Some(lane.lock().await) } else { None };
             let _memory = self.reserve_frame(leader_link.broker(), header.body_bytes).await?;
             match reader.read_message(&header).await? {
                 Frame::Replication(Message::Appends(appends)) => {

@@ -134,7 +134,7 @@ fn files_of_other_programs_count() {
     (0..70).for_each(|number| assert_eq!(broker.append_keyed(broker.id(0), number), ErrorCode::None));
     broker.world.run_for(Duration::from_secs(10));
     assert_eq!(broker.offset_at(0, -2, false).offset, 0);
-    broker.world.put_file(broker.node, Path::new("/data/@quarantine/old"), &vec![0; 3 << 20]);
+    broker.world.put_file(broker.node, Path::new("/data/@quarantine/old"), &vec![0; 5 << 19]);
     broker.world.run_for(Duration::from_secs(10));
     assert!(broker.offset_at(0, -2, false).offset > 0 && broker.disk_usage() <= LIMIT / 100 * 90);
 }

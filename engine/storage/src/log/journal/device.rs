@@ -11,8 +11,8 @@
 //! regardless, because the congestion may have had another cause.
 //!
 //! **Pacing.** While producers wait for the device, background writes are small, and each is followed by a pause of three
-//! times its duration, whichever shard makes the next one. As a writer's *urgency* rises from 0 to 1, its writes grow and
-//! its pauses vanish.
+//! times its duration, whichever shard makes the next one. As a writer's *urgency* rises from 0 to 1, its pauses shrink and
+//! then its writes grow.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -259,7 +259,7 @@ impl Device {
         if !pause.is_zero() {
             return Err(pause);
         }
-        let extra = (SEGMENT_WRITE_BYTES - MIN_BACKGROUND_WRITE_BYTES) as f64 * urgency;
+        let extra = (SEGMENT_WRITE_BYTES - MIN_BACKGROUND_WRITE_BYTES) as f64 * urgency * urgency * urgency;
         shared.background = (now, round_down(MIN_BACKGROUND_WRITE_BYTES + extra as usize));
         Ok(shared.background.1)
     }

@@ -36,7 +36,7 @@ const HEADER_BYTES: usize = 40;
 const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 8;
 /// The fixed part of a checkpoint file's size limit, in bytes. The file starts with a full snapshot and grows as
 /// incremental updates are appended. It is replaced once it exceeds `3 * snapshot size + SLACK_BYTES`.
-const SLACK_BYTES: u64 = 1 << 20;
+const SLACK_BYTES: u64 = 256 << 10;
 
 /// The point from which recovery must replay the journal, as stored in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::{LineSink, ReportLine, image, journals, name_of, records};
@@ -12,7 +13,7 @@ use crate::log::PartitionId;
 use crate::log::partition::directory::{DirContents, PartitionMetadataFile, fallback_name};
 use crate::log::partition::reader::verify_ranges;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::log::recovery::{self, checkpoint};
+use crate::log::recovery::{self, ReplayStep, checkpoint};
 use crate::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
 use crate::metadata::MetadataImage;
 use crate::node::losses;
@@ -139,8 +140,37 @@ async fn verify_startup(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, r
         }
         scans.push(scan);
     }
-    for message in losses::dry_run_startup_checks(io, data_dirs, &recovery::combine(scans), image).await? {
+    let recovered = recovery::combine(scans);
+    for message in losses::dry_run_startup_checks(io, data_dirs, &recovered, image).await? {
         report(ReportLine::new().with("finding", message));
+    }
+    for (id, log) in recovered.logs.iter().filter(|(id, _)| image.has_partition(id.topic_id, id.partition)) {
+        if log.steps.iter().any(|step| matches!(step, ReplayStep::Extent(..))) {
+            let name = name_of(image, *id);
+            verify_extents(io, &directory_of(io, data_dirs, *id, &name).await, &name, &log.steps, report).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Verifies the batches that bypassed the journal since the last checkpoint. Reports consecutive bad ones together.
+async fn verify_extents(io: &Io, dir: &Path, name: &str, steps: &[ReplayStep], report: LineSink<'_>) -> io::Result<()> {
+    let mut lost: Vec<Range<i64>> = Vec::new();
+    for step in steps {
+        let ReplayStep::Extent(entry, extent) = step else { continue };
+        match extent.read(io, dir, name).await {
+            Ok(Some(_)) => continue,
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(error),
+            _ => {}
+        }
+        match lost.last_mut().filter(|last| last.end == entry.base_offset) {
+            Some(last) => last.end = entry.end_offset,
+            None => lost.push(entry.base_offset..entry.end_offset),
+        }
+    }
+    for offsets in lost {
+        let finding = "these records bypassed the journal, and their segment file is corrupt, missing or unreadable";
+        report(offsets_finding(name, offsets.start, offsets.end, finding));
     }
     Ok(())
 }

@@ -265,6 +265,10 @@ fn corrupt_extent_loses_only_its_own_batches() {
     engine::record::batch::set_base_offset(&mut foreign, 5);
     content[5 * foreign.len()..6 * foreign.len()].copy_from_slice(&foreign);
     world.put_file(node, path, &content);
+    let verify =
+        |io| async move { engine::inspect::verify(&io, &["/data".into()], false, &mut |_, _| {}, &mut |_| {}).await };
+    assert_eq!(world.block_on(node, verify).expect("the directory is readable"), 1);
+    world.crash(node, CrashKind::Kill);
     for end in 10..12 {
         let broker = start(world.clone(), node, BypassPolicy::MinBatch(1), 1, &[]);
         assert_eq!(broker.append_one(broker.id(0), &batch(end)), ErrorCode::None);
@@ -281,6 +285,37 @@ fn corrupt_extent_loses_only_its_own_batches() {
         }
         world.crash(node, CrashKind::PowerLoss);
     }
+}
+
+#[test]
+fn segment_whose_extents_were_all_unreadable_at_startup_is_not_pruned() {
+    let configs = [("segment.bytes", "1048576")];
+    let broker = new_broker(1, BypassPolicy::MinBatch(1), 1, &configs);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&[1; 400_000]), &[]);
+    (0..5).for_each(|_| assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None));
+    let Broker { world, node, .. } = broker;
+    world.crash(node, CrashKind::Kill);
+    let paths = [2, 4].map(|base_offset| std::path::PathBuf::from(format!("/data/t-0/{base_offset:020}.log")));
+    let contents = paths.each_ref().map(|path| world.file_content(node, path).expect("the segment exists"));
+    paths.iter().for_each(|path| world.lose_file(node, path).expect("the segment exists"));
+    for _ in 0..2 {
+        let broker = start(world.clone(), node, BypassPolicy::MinBatch(1), 1, &configs);
+        paths.iter().zip(&contents).for_each(|(path, content)| world.put_file(node, path, content));
+        assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+        world.run_for(Duration::from_secs(10));
+        world.crash(node, CrashKind::Kill);
+    }
+    let broker = start(world.clone(), node, BypassPolicy::MinBatch(1), 1, &configs);
+    world.run_for(Duration::from_secs(10));
+    assert!(
+        paths.iter().zip(&contents).all(|(path, content)| world.file_content(node, path).as_ref() == Some(content))
+    );
+    let errors = [1, 2, 4, 5].map(|offset| {
+        let parts = vec![broker.read_from(0, offset)];
+        broker.read_parts(Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts })[0].error
+    });
+    assert_eq!(errors, [ErrorCode::None, ErrorCode::CorruptMessage, ErrorCode::CorruptMessage, ErrorCode::None]);
 }
 
 #[test]

@@ -55,7 +55,8 @@ impl SegmentExtension {
 
     /// Adds `extent`, which failed its CRC check, as a checksum range with the journal's CRC. A hole in the index would
     /// later be filled from the disk, which would accept a misdirected write.
-    pub(in crate::log) fn add_corrupt(&mut self, offsets: Range<i64>, extent: &Extent) {
+    pub(in crate::log) fn add_corrupt(&mut self, offsets: Range<i64>, extent: &Extent, aborted: &[AbortedTransaction]) {
+        self.aborted.extend_from_slice(aborted);
         self.skip_to(extent.position);
         self.pending.extend(self.segment.open_range.take());
         self.pending.push(ChecksumRange {

@@ -57,8 +57,11 @@ impl Extent {
         self.position.saturating_add(self.length.into())
     }
 
-    /// Reads and verifies this extent alone. See [`ExtentReader::read`].
-    pub(crate) async fn read(&self, io: &Io, dir: &Path, partition: &str) -> io::Result<Option<Bytes>> {
+    /// Reads this extent from the partition directory `dir`. Returns `None` if its batches are missing or corrupt.
+    ///
+    /// # Errors
+    /// If permission to read the file is denied, and on resource exhaustion or a disk failure.
+    pub async fn read(&self, io: &Io, dir: &Path, partition: &str) -> io::Result<Option<Bytes>> {
         ExtentReader::new(io, dir, partition).read(self, 0).await
     }
 }
@@ -105,7 +108,17 @@ impl<'a> ExtentReader<'a> {
     }
 
     async fn open(&self, extent: &Extent) -> io::Result<Option<File>> {
-        match self.io.open(&Segment::new(extent.segment).log_path(self.dir), OpenMode::Read).await {
+        let path = Segment::new(extent.segment).log_path(self.dir);
+        match self.io.open(&path, OpenMode::Read).await {
+            // Marking the batches as lost cannot be undone, but the permissions can be corrected.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(io::Error::new(
+                error.kind(),
+                format!(
+                    "cannot read {} ({error}), which has the only copy of acknowledged records on this broker; let \
+                     the broker's user read and write the file",
+                    path.display()
+                ),
+            )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if DiskFault::is_file_error(&error) => {
                 tracing::error!(

@@ -51,7 +51,8 @@ pub(crate) async fn replay_in_place(
         dir: &dir,
         current: last.map(SegmentExtension::new),
         corrupt: Vec::new(),
-        has_gap: false,
+        is_listed: true,
+        is_damaged: false,
     };
     let mut reader = ExtentReader::new(io, &dir, &name);
     let mut lost = Vec::new();
@@ -67,8 +68,7 @@ pub(crate) async fn replay_in_place(
                     }
                     Some(_) => break,
                     None => {
-                        replay.corrupt.push((intact_end..entry.end_offset, *extent));
-                        log.borrow_mut().mark_corrupt(entry.end_offset);
+                        replay.add_corrupt(intact_end..entry.end_offset, extent).await?;
                         lost.push(intact_end..entry.end_offset);
                     }
                 }
@@ -83,7 +83,7 @@ pub(crate) async fn replay_in_place(
     }
     steps.drain(..done);
     // New batches stay away from a damaged segment.
-    replay.finish_segment(replay.has_gap).await?;
+    replay.finish_segment(replay.is_damaged).await?;
     Ok(lost)
 }
 
@@ -106,10 +106,12 @@ struct ExtentReplay<'a> {
     dir: &'a Path,
     /// The log's last segment, unless it is sealed.
     current: Option<SegmentExtension>,
-    /// The extents that have failed their CRC check since the last intact one, with their offsets.
+    /// The extents of a listed segment that have failed their CRC check since the last intact one, with their offsets.
     corrupt: Vec<(Range<i64>, Extent)>,
-    /// True if `current` has intact batches after lost ones.
-    has_gap: bool,
+    /// True if the checkpoint lists `current`.
+    is_listed: bool,
+    /// True if some extent of `current` is lost or corrupt.
+    is_damaged: bool,
 }
 
 impl ExtentReplay<'_> {
@@ -136,16 +138,12 @@ impl ExtentReplay<'_> {
 
     /// Adds `bytes`, the verified batches of `extent` that `entry` keeps.
     async fn add(&mut self, entry: &Entry, extent: &Extent, bytes: &[u8]) -> io::Result<()> {
-        if self.current.as_ref().is_none_or(|current| current.segment().base_offset != extent.segment) {
-            self.finish_segment(true).await?;
-            self.begin_segment(extent.segment).await?;
-        }
+        self.enter_segment(extent.segment).await?;
         let current = self.current.as_mut().expect("the extent's segment has been begun");
-        self.has_gap |= extent.position > current.segment().size;
+        self.is_damaged |= extent.position > current.segment().size;
         for (offsets, corrupt) in self.corrupt.drain(..) {
-            let is_between = corrupt.position >= current.segment().size && corrupt.end_position() <= extent.position;
-            if corrupt.segment == extent.segment && is_between {
-                current.add_corrupt(offsets, &corrupt);
+            if corrupt.position >= current.segment().size && corrupt.end_position() <= extent.position {
+                current.add_corrupt(offsets, &corrupt, &[]);
             }
         }
         let aborted = self.log.borrow_mut().replay_in_place(entry, bytes);
@@ -153,7 +151,27 @@ impl ExtentReplay<'_> {
         Ok(())
     }
 
-    async fn begin_segment(&mut self, base_offset: i64) -> io::Result<()> {
+    /// Marks `offsets` as lost, because their `extent` is missing or has failed its CRC check.
+    async fn add_corrupt(&mut self, offsets: Range<i64>, extent: &Extent) -> io::Result<()> {
+        self.enter_segment(extent.segment).await?;
+        self.is_damaged = true;
+        self.log.borrow_mut().mark_corrupt(offsets.end);
+        if self.is_listed {
+            self.corrupt.push((offsets, *extent));
+        } else {
+            // Unless the log lists the segment, its file would be pruned, although it may be readable later.
+            let aborted = self.log.borrow_mut().skip_lost_extent();
+            self.current.as_mut().expect("the extent's segment has been begun").add_corrupt(offsets, extent, &aborted);
+        }
+        Ok(())
+    }
+
+    /// Makes the segment at `base_offset` the current one. Seals the previous one.
+    async fn enter_segment(&mut self, base_offset: i64) -> io::Result<()> {
+        if self.current.as_ref().is_some_and(|current| current.segment().base_offset == base_offset) {
+            return Ok(());
+        }
+        self.finish_segment(true).await?;
         let mut segment = Segment::new(base_offset);
         let known = self.log.borrow().producers.at_drained_end();
         let name = self.log.borrow().name.clone();
@@ -162,7 +180,9 @@ impl ExtentReplay<'_> {
         // The snapshot may be a new file.
         self.log.borrow_mut().directory_dirty = true;
         self.current = Some(SegmentExtension::new(segment));
-        self.has_gap = false;
+        self.is_listed = false;
+        self.is_damaged = false;
+        self.corrupt.clear();
         Ok(())
     }
 

@@ -143,6 +143,8 @@ impl Report {
             FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.corrupts_disk,
             // The operations workload does not inject these.
             FaultClass::NoDescriptors | FaultClass::NoMemory => self.kind.test != crate::OPERATIONS.test,
+            // The share group checker measures lock durations.
+            FaultClass::ClockJump => self.kind.test != crate::SHARING.test,
             // Only the injection tests use planned faults.
             FaultClass::Planned => false,
             _ => true,

@@ -337,6 +337,10 @@ impl<W: Workload> SeedRun<W> {
         self.clients.clone().probe(&self.cluster, &|_| false);
         self.clients.clone().sweep(&self.cluster);
         self.cluster.world.run_for(SETTLE_TIME);
+        if self.cluster.find_idle_leak().is_some() {
+            // The clients that change ACLs never stop, so the gauges may have caught one of their requests.
+            self.cluster.world.run_for(SETTLE_TIME);
+        }
         if let Some(description) = self.cluster.find_idle_leak() {
             self.clients.report_stuck(&description);
         }

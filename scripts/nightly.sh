@@ -83,6 +83,8 @@ step_power_cut() {
   prepare_emulator
   emulate 0 --cuts 10 --fs ext4 || failed=1
   emulate 0 --cuts 10 --fs xfs --sector 4096 --kernel 6.12 || failed=1
+  emulate 0 --cuts 10 -- --memory 512MiB --journal 32MiB --journal-bypass 1B || failed=1
+  emulate 0 --cuts 10 --fs xfs -- --memory 512MiB --journal 32MiB --journal-bypass 1B || failed=1
   emulate 0 --cuts 5 -- --memory 512MiB --journal 32MiB --io epoll || failed=1
   emulate 0 --cuts 5 -- --memory 512MiB --journal 32MiB --io epoll --direct-io off || failed=1
   echo "The next run is the control: it must lose or corrupt data."

@@ -42,6 +42,8 @@ struct State {
     /// For each data directory, the number of shards whose journal is out of space there. `None` stands for a
     /// separate journal disk.
     full_journals: BTreeMap<Option<usize>, usize>,
+    /// The bytes by which each shard has reduced its startup reserve, by the key of `full_journals` and the shard.
+    released_reserves: BTreeMap<(Option<usize>, usize), u64>,
     /// The latest pass of each shard that has finished one since the last summary.
     scrubs: BTreeMap<usize, ScrubTotals>,
 }
@@ -69,6 +71,13 @@ impl NodeEvents {
     /// Reverses one call of [`NodeEvents::on_disk_full`]. Returns true for the last shard that was out of space.
     pub(super) fn on_disk_usable(&self, data_dir: Option<usize>) -> bool {
         *self.state().full_journals.entry(data_dir).and_modify(|shards| *shards -= 1).or_default() == 0
+    }
+
+    /// Records that `shard` has reduced its startup reserve in `data_dir` by `bytes`. Returns the sum for all shards there.
+    pub(super) fn set_released_reserve(&self, data_dir: Option<usize>, shard: usize, bytes: u64) -> u64 {
+        let released = &mut self.state().released_reserves;
+        released.insert((data_dir, shard), bytes);
+        released.range((data_dir, 0)..=(data_dir, usize::MAX)).map(|(_, bytes)| bytes).sum()
     }
 
     /// Records a finished scrub pass of `shard`. Returns the node's totals once all `shards` have finished a pass.

@@ -128,6 +128,7 @@ impl DiskHealth {
     pub fn reduce_reserve(&self) {
         let file_bytes = self.context.journal.file_bytes();
         self.reserve.reduce_to(2 * self.bytes_to_replay() + file_bytes / 4, file_bytes);
+        self.publish_released_bytes();
         if self.reserve.is_reduced() {
             self.mark_disk_full("the space reserved for the next startup is needed for internal topics");
         }
@@ -139,16 +140,21 @@ impl DiskHealth {
         (total.bytes() + total.direct() + total.uncheckpointed()) as u64
     }
 
-    /// Ends a reduction of the startup reserve if that leaves the disk its normal margin. Returns false if the reserve
-    /// stays reduced.
+    /// Returns the bytes by which all shards have reduced their startup reserves on this journal's disk.
+    fn publish_released_bytes(&self) -> u64 {
+        let own = self.reserve.released_bytes(self.context.journal.file_bytes());
+        self.context.node_events.set_released_reserve(self.store.journal_disk.data_dir, self.context.number, own)
+    }
+
+    /// Ends a reduction of the startup reserve if the disk would keep its normal margin after all shards have done so.
+    /// One shard would otherwise take the space that the others have released. Returns false if the reserve stays reduced.
     async fn try_end_reduction(&self) -> bool {
         if self.reserve.is_reduced()
             && let Ok(space) = self.context.io.disk_space(&self.store.journal_disk.dir).await
+            && space.bytes_available >= self.publish_released_bytes() + disk_full_threshold(space.bytes)
         {
-            let released = self.reserve.released_bytes(self.context.journal.file_bytes());
-            if space.bytes_available >= released + disk_full_threshold(space.bytes) {
-                self.reserve.end_reduction();
-            }
+            self.reserve.end_reduction();
+            self.publish_released_bytes();
         }
         !self.reserve.is_reduced()
     }

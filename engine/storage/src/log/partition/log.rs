@@ -921,7 +921,7 @@ impl Log {
 
     /// Moves the drained end and its producer state over `runs` of batches, to `end_offset`. Returns the transactions
     /// that these batches abort.
-    fn advance_drained_end<'a>(
+    pub(super) fn advance_drained_end<'a>(
         &mut self,
         runs: impl Iterator<Item = &'a [u8]>,
         end_offset: i64,

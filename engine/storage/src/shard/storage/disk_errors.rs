@@ -108,15 +108,18 @@ impl DiskHealth {
         self.has_space_to_restart() && self.store.tails.undrained() < 2 * self.store.tails.undrained_limit()
     }
 
-    /// Reduces the startup reserve if internal records are about to be rejected on a full disk, and keeps a reduced
-    /// reserve in step with the journal's contents. [`DiskHealth::ensure_startup_reserve`] applies the change.
+    /// Reduces the startup reserve if internal records are about to be rejected on a full disk, on any shard. Keeps a
+    /// reduced reserve in step with the journal's contents. [`DiskHealth::ensure_startup_reserve`] applies the change.
     ///
     /// Returns true if drained records should be checkpointed at once, because that lets the reserve shrink.
-    pub(super) fn adjust_reserve(&self) -> bool {
+    pub(super) async fn adjust_reserve(&self) -> bool {
+        // The space that one shard releases may be too little for it, and another shard may have used that space.
+        let released = self.publish_released_bytes();
+        let is_needed_by_others = !self.reserve.is_reduced() && released > 0 && self.is_short_of(released).await;
         let is_short = || !self.context.journal.has_spare_file() || !self.fits_internal_records();
         let is_needed = self.reserve.is_reduced() || self.has_internal_demand.take() && is_short();
         // A batch with a file of its own needs more space at startup than the limits express.
-        if !self.disk_full.get() || !is_needed || self.context.journal.has_full_large_file() {
+        if !(self.disk_full.get() && is_needed || is_needed_by_others) || self.context.journal.has_full_large_file() {
             return false;
         }
         self.reduce_reserve();
@@ -146,13 +149,16 @@ impl DiskHealth {
         self.context.node_events.set_released_reserve(self.store.journal_disk.data_dir, self.context.number, own)
     }
 
+    /// Returns true unless the journal's disk is known to have `bytes` free beyond its normal margin.
+    async fn is_short_of(&self, bytes: u64) -> bool {
+        let space = self.context.io.disk_space(&self.store.journal_disk.dir).await;
+        !space.is_ok_and(|space| space.bytes_available >= bytes + disk_full_threshold(space.bytes))
+    }
+
     /// Ends a reduction of the startup reserve if the disk would keep its normal margin after all shards have done so.
     /// One shard would otherwise take the space that the others have released. Returns false if the reserve stays reduced.
     async fn try_end_reduction(&self) -> bool {
-        if self.reserve.is_reduced()
-            && let Ok(space) = self.context.io.disk_space(&self.store.journal_disk.dir).await
-            && space.bytes_available >= self.publish_released_bytes() + disk_full_threshold(space.bytes)
-        {
+        if self.reserve.is_reduced() && !self.is_short_of(self.publish_released_bytes()).await {
             self.reserve.end_reduction();
             self.publish_released_bytes();
         }

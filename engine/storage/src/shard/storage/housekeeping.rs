@@ -173,7 +173,7 @@ impl Housekeeper {
             if self.context.io.now() >= next_expiration {
                 next_expiration = self.context.io.now() + self.expire_producers();
             }
-            let is_short_of_space = self.health.adjust_reserve();
+            let is_short_of_space = self.health.adjust_reserve().await;
             // Do not drain unless the startup reserve is secured, or the drain could use the disk space that the next
             // startup needs.
             let has_reserve = !self.health.is_disk_full() && !self.health.reserve().needs_growth();

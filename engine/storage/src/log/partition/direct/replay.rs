@@ -160,7 +160,7 @@ impl ExtentReplay<'_> {
             self.corrupt.push((offsets, *extent));
         } else {
             // Unless the log lists the segment, its file would be pruned, although it may be readable later.
-            let aborted = self.log.borrow_mut().skip_lost_extent();
+            let aborted = self.log.borrow_mut().advance_drained_end(std::iter::empty(), offsets.end);
             self.current.as_mut().expect("the extent's segment has been begun").add_corrupt(offsets, extent, &aborted);
         }
         Ok(())

@@ -46,12 +46,6 @@ impl Log {
         self.advance_drained_end(runs, entry.end_offset)
     }
 
-    /// Moves the drained end over an extent that has just been marked as lost. Returns the entry that makes the outcome of
-    /// the open transactions unknown, if there are any.
-    pub(in crate::log::partition) fn skip_lost_extent(&mut self) -> Vec<AbortedTransaction> {
-        self.advance_drained_end(std::iter::empty(), self.log_end_offset)
-    }
-
     /// Moves the log end, the leader epochs and the producer state over recovered batches.
     fn apply_recovered(&mut self, entry: &Entry, bytes: &[u8]) {
         for batch in batches(bytes) {

@@ -3,11 +3,11 @@
 //! **Shortage.** The *unloaded time* of a durable write is estimated from the fastest writes of its kind so far. Over a
 //! window of 100 ms, the *slowdown* is the total time of the writes divided by their total unloaded time. A device with
 //! spare bandwidth has a slowdown near 1, however slow it is and however many writes it serves in parallel. The device is
-//! *congested* if the slowdown is [`CONGESTED_SLOWDOWN`] or more, with at least one write in flight on average. Two
+//! *congested* if the slowdown is 3 or more, with at least one write in flight on average. Two
 //! congested windows in a row begin a shortage, in which busy logs bypass the journal.
 //!
 //! The bypass may end the congestion. The shortage therefore lasts while writing every batch twice would need most of the
-//! bandwidth that the device has shown during the shortage. After [`PROBE_INTERVAL`] without congestion it ends
+//! bandwidth that the device has shown during the shortage. After a minute without congestion it ends
 //! regardless, because the congestion may have had another cause.
 //!
 //! **Pacing.** While producers wait for the device, background writes are small, and each is followed by a pause of three

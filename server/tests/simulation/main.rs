@@ -296,6 +296,12 @@ mod cluster_seeds {
         check_workload(WorkloadSpec { test, run_seed, min_acknowledged: 20, ..TIERED }, 2);
     }
 
+    /// Regression test: a corrupt extent stayed at the end of its segment's file after its offsets were replicated again.
+    #[test]
+    fn truncation_removes_a_corrupt_extent_from_its_file() {
+        assert_eq!(run_seeds(REPAIRS, 35..36, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: a read kept returning the error of an outage although its load had succeeded since.
     #[test]
     fn remote_read_failure_is_forgotten_after_a_successful_load() {

@@ -67,8 +67,18 @@ pub(crate) fn run_corruption(seed: u64) -> Outcome {
         if !scrubs {
             read_all_of(&cluster, &clients, broker);
         }
-        if let Some(now) = cluster.world.file_content(broker.broker, path).filter(|_| is_segment(path)) {
-            assert!(has_same_batches(&before, &now), "{} of broker {} is not repaired", path.display(), broker.node_id);
+        let is_repaired = || {
+            let now = cluster.world.file_content(broker.broker, path).filter(|_| is_segment(path));
+            now.is_none_or(|now| has_same_batches(&before, &now))
+        };
+        if !is_repaired() {
+            // Batches that were replayed or replicated again are read from memory until the drain overwrites the
+            // corrupt bytes, and truncated bytes remain until a checkpoint. A restart completes both.
+            cluster.world.stop(broker.broker);
+            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "the broker did not stop");
+            nemesis.start_all();
+            cluster.world.run_for(ms(2_000));
+            assert!(is_repaired(), "{} of broker {} is not repaired", path.display(), broker.node_id);
         }
     }
     nemesis.quiesce();

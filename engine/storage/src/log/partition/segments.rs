@@ -149,6 +149,17 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
+    /// Has the files of the last segment shortened to its size, if it is sealed and ends at offset `end`. Recovery leaves
+    /// corrupt extents behind the end of such a segment. Returns true if the segment's metadata changed.
+    pub(super) fn discard_bytes_after(&mut self, end: i64) -> bool {
+        let Some(last) = self.list.last_mut().filter(|last| last.sealed && last.end_offset == end) else {
+            return false;
+        };
+        last.has_excess = true;
+        self.outdated = Outdated::Yes;
+        true
+    }
+
     /// Clears the flag that says that the files of segment `name` have excess bytes at their end. A log truncation
     /// leaves such bytes behind, because it only updates metadata. Call this once the files have been shortened too.
     pub(super) fn clear_excess(&mut self, name: SegmentName) {

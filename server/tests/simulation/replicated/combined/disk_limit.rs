@@ -78,13 +78,16 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
 pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
     // For each replica that a move has brought to a broker, whether the broker has ever had space for it.
     let mut arrivals = vec![BTreeMap::new(); workload.layout.brokers];
-    let mut had_full_disk = vec![false; workload.layout.brokers];
+    // For each broker with a full disk, the offset of the image that was last sampled. A broker that has just started
+    // learns of its replicas after its disk has filled.
+    let mut full_disk_offsets = vec![None; workload.layout.brokers];
     for tick in (0..TICKS_PER_SAMPLE).cycle() {
         io.sleep(SAMPLE_INTERVAL / TICKS_PER_SAMPLE).await;
         for (index, broker) in workload.cluster().brokers().iter().enumerate() {
-            let has_full_disk = broker.has_full_disk.get();
-            let has_changed = std::mem::replace(&mut had_full_disk[index], has_full_disk) != has_full_disk;
-            if let Some(image) = broker.image().filter(|_| tick == 0 || has_changed) {
+            let Some(image) = broker.image() else { continue };
+            let offset = broker.has_full_disk.get().then_some(image.offset);
+            let has_changed = std::mem::replace(&mut full_disk_offsets[index], offset) != offset;
+            if tick == 0 || has_changed {
                 sample(&workload, broker, &image, &mut arrivals[index]);
             }
         }

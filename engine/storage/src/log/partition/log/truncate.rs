@@ -99,6 +99,7 @@ impl Log {
         match below {
             None => {
                 self.tail.truncate(at);
+                self.dirty |= self.segments.discard_bytes_after(at);
                 journal.append(self.entry(EntryKind::Truncate, at, at, 0), &[], |_| {});
                 let producers = self.producers.at_drained_end();
                 self.producers.reset_to(producers);

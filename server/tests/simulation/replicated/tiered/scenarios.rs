@@ -334,7 +334,8 @@ pub(crate) fn force_standalone(seed: u64) -> Outcome {
         unsafe_recovery::recover(cluster, nemesis);
         nemesis.quiesce();
         let local_start = client.offset(LOCAL_START);
-        client.set_config(TOPIC_RESOURCE, "kept", "local.retention.bytes", "1");
+        // Any higher limit keeps the last segment, into which a restart may have drained all local records.
+        client.set_config(TOPIC_RESOURCE, "kept", "local.retention.bytes", "0");
         cluster.world.run_for(ms(5_000));
         assert_eq!(client.offset(LOCAL_START), local_start, "a frozen partition evicts nothing");
         for partition_id in clients.partition_ids() {

@@ -127,8 +127,12 @@ fn a_coordinator_whose_disk_is_full_hands_over() {
         let first = record_unless_at(-1).expect("InitProducerId succeeds without faults");
         let full =
             cluster.brokers().iter().find(|it| it.node_id == first).expect("the coordinator is one of the brokers");
-        full.fill_disks(None, 0);
-        assert!(record_unless_at(first).is_some(), "{}", nemesis.describe_state());
+        // The coordinator first continues in the space that the startup reserves release, so the disk is filled again.
+        let has_moved = (0..2).any(|_| {
+            full.fill_disks(None, 0);
+            record_unless_at(first).is_some()
+        });
+        assert!(has_moved, "{}", nemesis.describe_state());
         full.restore_disk_space();
     });
 }

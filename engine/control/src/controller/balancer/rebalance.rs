@@ -265,7 +265,7 @@ impl<'a, 'c> Search<'a, 'c> {
             return false;
         }
         let mut has_moved = false;
-        // Other shards give up replicas only when the fullest have none that can move.
+        // Replicas move off other shards only if the fullest shards have none that can move.
         for max_below_fullest in [0, 1, i64::MAX] {
             while self.spread_once(topic, max_below_fullest, work).await {
                 has_moved = true;

@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     /// Notifies the `former` leader of a partition that a newer leader epoch exists. If this shard's image does not
-    /// have that broker's slot yet, all its connected shards are told. Those without the partition ignore the response.
+    /// have that broker's slot yet, it notifies all connected shards. Those without the partition ignore the response.
     pub(super) fn fence(&self, context: &ShardContext, former: i32, id: PartitionId, response: AppendResponse) {
         let slot = context.image().partition(id.topic_id, id.partition).and_then(|state| state.slot(former));
         for (_, leader_link) in self.leader_links.borrow().range((former, 0)..=(former, usize::MAX)) {

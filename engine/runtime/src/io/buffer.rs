@@ -3,15 +3,18 @@
 //! Direct I/O requires block-aligned memory, positions and lengths. A [`Buffer`] is owned, writable, aligned memory. It
 //! can be frozen into [`Bytes`], whose clones and slices share the memory across cores without copying.
 //!
+//! A buffer returns to the pool of the thread that took it, whichever thread drops it. Records often travel in one
+//! direction between two cores. The sender would otherwise fault in new pages while the receiver releases its surplus.
+//!
 //! Invariant: a buffer starts on a block boundary, its capacity is a multiple of the block size, and every byte within
 //! its capacity is initialised.
 
 #![allow(unsafe_code)]
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
-use std::cell::RefCell;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
@@ -51,6 +54,8 @@ pub struct Buffer {
     memory: NonNull<u8>,
     len: usize,
     capacity: usize,
+    /// The pool that the memory returns to. `None` if the buffer is too large for a pool, or its thread was exiting.
+    home: Option<SharedPool>,
 }
 
 // SAFETY: like a `Vec<u8>`, a `Buffer` owns its memory exclusively and is not tied to a thread.
@@ -65,7 +70,10 @@ impl Buffer {
     pub fn with_capacity(capacity: usize) -> Buffer {
         let capacity = class_capacity(capacity.max(1));
         Gauge::AllocatedBytes.resize(0, bytes_outside_heap(capacity));
-        take_pooled(capacity).unwrap_or_else(|| Buffer::allocate(capacity))
+        let class = class_of(capacity);
+        let home = class.and_then(|_| POOL.try_with(|pool| pool.0.clone()).ok());
+        let pooled = home.as_ref().zip(class).and_then(|(home, class)| home.lock().take(class));
+        Buffer { memory: pooled.unwrap_or_else(|| Buffer::allocate(capacity)), len: 0, capacity, home }
     }
 
     /// A buffer of `len` zero bytes.
@@ -85,15 +93,13 @@ impl Buffer {
         buffer
     }
 
-    fn allocate(capacity: usize) -> Buffer {
+    fn allocate(capacity: usize) -> NonNull<u8> {
         if class_of(capacity).is_some() {
-            return Buffer { memory: allocator::allocate(capacity), len: 0, capacity };
+            return allocator::allocate(capacity);
         }
         let layout = layout(capacity);
         // SAFETY: the layout's size is at least one block, never zero.
-        let memory = unsafe { alloc_zeroed(layout) };
-        let Some(memory) = NonNull::new(memory) else { handle_alloc_error(layout) };
-        Buffer { memory, len: 0, capacity }
+        NonNull::new(unsafe { alloc_zeroed(layout) }).unwrap_or_else(|| handle_alloc_error(layout))
     }
 
     /// Sets the length. Newly exposed bytes are initialised but may hold stale data.
@@ -172,7 +178,7 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         Gauge::AllocatedBytes.resize(bytes_outside_heap(self.capacity), 0);
         match class_of(self.capacity) {
-            Some(_) if return_to_pool(self) => {}
+            Some(class) if self.home.as_ref().is_some_and(|home| home.lock().put(class, self.memory)) => {}
             // SAFETY: the memory was allocated with this capacity and has no other owner.
             Some(_) => unsafe { allocator::release(self.memory, self.capacity) },
             // SAFETY: the memory came from the global allocator with this very layout.
@@ -215,6 +221,7 @@ fn class_capacity(capacity: usize) -> usize {
     if class <= 1 << LARGEST_POOLED_CLASS { class } else { round_up(capacity) }
 }
 
+#[derive(Default)]
 struct Pool {
     free: [Vec<NonNull<u8>>; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
     bytes: usize,
@@ -228,7 +235,64 @@ struct Pool {
     last_request: [u64; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
 }
 
+// SAFETY: the free buffers have no owner and are not tied to a thread.
+unsafe impl Send for Pool {}
+
+#[derive(Clone)]
+struct SharedPool(Arc<Mutex<Pool>>);
+
+impl SharedPool {
+    fn lock(&self) -> MutexGuard<'_, Pool> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A thread's handle to its pool. The pool keeps no memory after the thread has exited.
+struct OwnPool(SharedPool);
+
+impl Drop for OwnPool {
+    fn drop(&mut self) {
+        let mut pool = self.0.lock();
+        pool.max_bytes = 0;
+        pool.shrink_to(0);
+    }
+}
+
+thread_local! {
+    static POOL: OwnPool = OwnPool(SharedPool(Arc::new(Mutex::new(Pool { max_bytes: POOL_BYTES, ..Pool::default() }))));
+}
+
+fn with_pool<T>(action: impl FnOnce(&mut Pool) -> T) -> T {
+    POOL.with(|pool| action(&mut pool.0.lock()))
+}
+
 impl Pool {
+    fn take(&mut self, class: usize) -> Option<NonNull<u8>> {
+        self.requests += 1;
+        self.last_request[class] = self.requests;
+        let memory = self.free[class].pop()?;
+        self.bytes -= 1 << (class + SMALLEST_CLASS);
+        self.min_bytes = self.min_bytes.min(self.bytes);
+        Some(memory)
+    }
+
+    /// Keeps a buffer's memory for reuse. Returns false if it does not fit.
+    fn put(&mut self, class: usize, memory: NonNull<u8>) -> bool {
+        let capacity = 1 << (class + SMALLEST_CLASS);
+        // After the arenas have changed their block size, the old blocks would otherwise fill the pool.
+        while self.bytes + capacity > self.max_bytes
+            && let Some(idle) = self.idler_class(class)
+        {
+            self.release_one(idle);
+        }
+        let fits = self.bytes + capacity <= self.max_bytes;
+        if fits {
+            self.bytes += capacity;
+            self.free[class].push(memory);
+        }
+        fits
+    }
+
     /// Returns memory to the OS until the pool holds at most `bytes`.
     fn shrink_to(&mut self, bytes: usize) {
         for class in (0..self.free.len()).rev() {
@@ -257,13 +321,13 @@ impl Pool {
 /// Returns the most bytes of free buffers that this core keeps for reuse.
 #[inline]
 pub fn pool_limit() -> usize {
-    POOL.with_borrow(|pool| pool.max_bytes)
+    with_pool(|pool| pool.max_bytes)
 }
 
 /// Limits this core's pool of free buffers to `bytes`, and returns any excess to the OS.
 #[inline]
 pub fn set_pool_limit(bytes: usize) {
-    POOL.with_borrow_mut(|pool| {
+    with_pool(|pool| {
         pool.max_bytes = bytes.min(POOL_BYTES);
         pool.shrink_to(pool.max_bytes);
     });
@@ -273,7 +337,7 @@ pub fn set_pool_limit(bytes: usize) {
 /// call.
 #[inline]
 pub fn trim_pool() {
-    POOL.with_borrow_mut(|pool| {
+    with_pool(|pool| {
         pool.shrink_to(pool.bytes - pool.min_bytes);
         pool.min_bytes = pool.bytes;
     });
@@ -282,57 +346,12 @@ pub fn trim_pool() {
 /// Returns the total size in bytes of the free buffers that this core keeps for reuse.
 #[cfg(test)]
 pub(crate) fn pooled_bytes() -> usize {
-    POOL.with_borrow(|pool| pool.bytes)
-}
-
-impl Drop for Pool {
-    #[inline]
-    fn drop(&mut self) {
-        self.shrink_to(0);
-    }
-}
-
-thread_local! {
-    static POOL: RefCell<Pool> = const { RefCell::new(Pool { free: [const { Vec::new() }; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1], bytes: 0, max_bytes: POOL_BYTES, min_bytes: 0, requests: 0, last_request: [0; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1] }) };
+    with_pool(|pool| pool.bytes)
 }
 
 fn class_of(capacity: usize) -> Option<usize> {
     let pooled = capacity.is_power_of_two() && capacity <= 1 << LARGEST_POOLED_CLASS;
     pooled.then(|| capacity.trailing_zeros() as usize - SMALLEST_CLASS)
-}
-
-fn take_pooled(capacity: usize) -> Option<Buffer> {
-    let class = class_of(capacity)?;
-    POOL.with_borrow_mut(|pool| {
-        pool.requests += 1;
-        pool.last_request[class] = pool.requests;
-        let memory = pool.free[class].pop()?;
-        pool.bytes -= capacity;
-        pool.min_bytes = pool.min_bytes.min(pool.bytes);
-        Some(Buffer { memory, len: 0, capacity })
-    })
-}
-
-/// Puts the buffer's memory into this core's buffer pool for reuse. Returns false if it does not fit, or if the thread
-/// is exiting and has already destroyed its pool.
-fn return_to_pool(buffer: &mut Buffer) -> bool {
-    let Some(class) = class_of(buffer.capacity) else { return false };
-    let kept = POOL.try_with(|pool| {
-        let mut pool = pool.borrow_mut();
-        // After the arenas have changed their block size, the old blocks would otherwise fill the pool.
-        while pool.bytes + buffer.capacity > pool.max_bytes
-            && let Some(idle) = pool.idler_class(class)
-        {
-            pool.release_one(idle);
-        }
-        let fits = pool.bytes + buffer.capacity <= pool.max_bytes;
-        if fits {
-            pool.bytes += buffer.capacity;
-            pool.free[class].push(buffer.memory);
-        }
-        fits
-    });
-    kept.unwrap_or(false)
 }
 
 #[cfg(test)]
@@ -384,6 +403,23 @@ mod tests {
         assert_eq!(pooled_bytes(), 1 << 20, "a recently used buffer must stay in the pool");
         set_pool_limit(BLOCK);
         assert!(pooled_bytes() <= BLOCK);
+    }
+
+    #[test]
+    fn buffer_returns_to_the_thread_that_took_it() {
+        set_pool_limit(0);
+        set_pool_limit(POOL_BYTES);
+        let sent = Buffer::zeroed(1 << 20).freeze();
+        let address = sent.as_ptr();
+        let receive = move || {
+            drop(sent);
+            assert_eq!(pooled_bytes(), 0);
+            Buffer::zeroed(BLOCK)
+        };
+        let orphan = std::thread::scope(|scope| scope.spawn(receive).join()).expect("the thread does not panic");
+        drop(orphan);
+        assert_eq!(pooled_bytes(), 1 << 20, "only this thread's buffer may enter its pool");
+        assert_eq!(Buffer::zeroed(1 << 20).as_ptr(), address);
     }
 
     #[test]

@@ -5,6 +5,10 @@
 //! - TLS records are sent in the order in which they were encrypted.
 //! - A session buffers at most the ciphertext of one read and one write, plus the record that rustls is processing.
 //!
+//! Sent bytes are copied once, into rustls's records, and large writes go from there to the kernel. Received bytes are
+//! copied three times: into rustls, into its queue of plaintext, and to the caller. The unbuffered interface of rustls
+//! saves the first of these, but adds a copy to every send, and a broker sends at least as much as it receives.
+//!
 //! Kernel TLS would be added here: after [`Session::handshake`] the keys would move to the socket, and the
 //! [`super::Stream`] would need no session.
 
@@ -17,6 +21,7 @@ use rustls::Connection;
 use super::local::Notify;
 use super::unsent::Unsent;
 use super::{CpuBudget, Socket, advance};
+use crate::costs::Cost;
 
 /// Maximum plaintext size of a TLS record, in bytes (RFC 8446, section 5.1).
 const RECORD_BYTES: usize = 16 << 10;
@@ -26,6 +31,8 @@ const RECORD_OVERHEAD: usize = 29;
 const READ_BYTES: std::ops::RangeInclusive<usize> = 2 << 10..=256 << 10;
 /// Maximum number of bytes encrypted and written between two yields.
 const MAX_ENCRYPT_BYTES: usize = 256 << 10;
+/// Bytes of a large write that are copied when the socket is full.
+const WAITING_SEND_BYTES: usize = RECORD_BYTES;
 /// Maximum bytes that a TLS peer may send in a row, after the handshake, that decrypt to no application data.
 ///
 /// This is enough for one TLS record plus session tickets. Without the limit, rustls would buffer up to 64 KiB of an
@@ -131,12 +138,16 @@ impl Session {
         while !unsent.chunks.is_empty() {
             // An io_uring send needs a copy of the records, and a direct send does not. For small writes, the copy is
             // cheaper than the system call.
-            if self.encrypt(&mut unsent.chunks)? > RECORD_BYTES {
-                self.tls.borrow_mut().write_tls(&mut NonBlockingWriter(socket))?;
-            }
-            match self.take_records()? {
-                rest if rest.is_empty() => socket.yield_now().await,
-                rest => unsent.write_first(socket, rest).await?,
+            let is_large = self.encrypt(&mut unsent.chunks)? > RECORD_BYTES;
+            while self.tls.borrow().wants_write() {
+                if is_large {
+                    self.tls.borrow_mut().write_tls(&mut NonBlockingWriter(socket))?;
+                }
+                // If the socket is full, a send of a few bytes waits for space. The rest is then sent directly again.
+                match self.take_records(if is_large { WAITING_SEND_BYTES } else { usize::MAX })? {
+                    rest if rest.is_empty() => socket.yield_now().await,
+                    rest => unsent.write_first(socket, rest).await?,
+                }
             }
         }
         Ok(())
@@ -157,7 +168,7 @@ impl Session {
             return Ok(());
         }
         let Some(_guard) = self.try_lock_write() else { return Ok(()) };
-        socket.write(vec![self.take_records()?]).await
+        socket.write(vec![self.take_records(usize::MAX)?]).await
     }
 
     /// Reads ciphertext from the socket into the session's buffer, and returns the byte count. The read is sized to
@@ -231,13 +242,33 @@ impl Session {
         Ok(taken)
     }
 
-    /// Drains all unsent TLS records from rustls into a new buffer.
-    fn take_records(&self) -> io::Result<Bytes> {
-        let (mut tls, mut records) = (self.tls.borrow_mut(), Vec::new());
-        while tls.wants_write() {
+    /// Moves up to `max` bytes of unsent TLS records from rustls into a new buffer.
+    fn take_records(&self, max: usize) -> io::Result<Bytes> {
+        let mut tls = self.tls.borrow_mut();
+        let mut records = LimitedWriter { bytes: Vec::new(), max };
+        while tls.wants_write() && records.bytes.len() < max {
             tls.write_tls(&mut records)?;
         }
-        Ok(records.into())
+        Cost::CopiedBytes.add(records.bytes.len());
+        Ok(records.bytes.into())
+    }
+}
+
+/// A `Write` adapter that collects up to `max` bytes.
+struct LimitedWriter {
+    bytes: Vec<u8>,
+    max: usize,
+}
+
+impl Write for LimitedWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(self.max - self.bytes.len());
+        self.bytes.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -43,11 +43,13 @@
 # scripts/bench.sh sustained [GROUP|CASE...]
 #   Runs loadgen's workloads with their consumers, and compares the results with the targets.
 #   A case is WORKLOAD[@RATE][+OPTION...], such as keyed, release-gate@20k or throughput+lz4. Without a rate, the case
-#   is saturated. The options are lz4 and zstd (compressed text), rf3 (three nodes) and kill (kill -9 and restart).
+#   is saturated. The options are lz4 and zstd (compressed text), rf3 (three nodes), kill (kill -9 and restart), and a
+#   partition count such as 3000p.
 #   Groups:
 #     targets      the cases and contestants that the targets need (the default)
 #     saturated    throughput, release-gate, keyed and many-partitions
 #     fixed-rate   the same at fixed rates, and simple@10k and release-gate@20k
+#     cpu          the fixed rates at which CPU time has a target, with fan-out and transactions
 #     compressed   throughput+lz4 and throughput+zstd
 #     replicated   the saturated cases with +rf3
 #     crash        the saturated cases with +kill

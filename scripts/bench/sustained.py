@@ -24,6 +24,7 @@ SATURATED = list(targets.MAX_WRITTEN_PER_BYTE)
 GROUPS = {
     "saturated": SATURATED,
     "fixed-rate": ["throughput@50k", "release-gate@50k", "keyed@50k", "many-partitions@10k", *targets.MAX_P99_RATIO],
+    "cpu": [*targets.MAX_CPU_RATIO, *targets.IDLE_PARTITIONS],
     "compressed": ["throughput+lz4", "throughput+zstd"],
     "replicated": [f"{name}+rf3" for name in SATURATED],
     "crash": [f"{name}+kill" for name in SATURATED],
@@ -39,15 +40,17 @@ class Case:
     """A loadgen workload with its rate and options, parsed from a name such as `release-gate@20k+lz4`."""
 
     def __init__(self, name):
-        match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill))*)", name)
-        if not match or match[1] not in [*SATURATED, "simple", "quick-start"]:
+        match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill|\d+p))*)", name)
+        if not match or match[1] not in [*SATURATED, "simple", "fan-out", "transactions", "quick-start"]:
             sys.exit(f"unknown case {name}; expected targets, quick-start, {', '.join(GROUPS)}, or one of simple, "
-                     f"{', '.join(SATURATED)} with an optional @RATE and any of +lz4, +zstd, +rf3, +kill")
+                     f"fan-out, transactions, {', '.join(SATURATED)} with an optional @RATE and any of +lz4, +zstd, "
+                     "+rf3, +kill and a partition count such as +3000p")
         options = match[3].split("+")
         self.name = name
         self.workload = match[1]
         self.rate = match[2]
         self.codec = next((codec for codec in ("lz4", "zstd") if codec in options), None)
+        self.partitions = next((option[:-1] for option in options if option.endswith("p")), None)
         self.nodes = 3 if "rf3" in options else 1
         self.kills = "kill" in options
 
@@ -179,6 +182,8 @@ def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: No
                f"--set maxBytes=0 --prefix {PREFIX} --keep-topics {broker.topic_options()}")
     if case.codec:
         options += f" --set payload=text --set compression={case.codec}"
+    if case.partitions:
+        options += f" --set partitionsPerTopic={case.partitions}"
     min_free = max(MIN_FREE_BYTES, shutil.disk_usage(DATA).free - bench.RUN_GB * 1e9)
     output = ""
     is_full = False

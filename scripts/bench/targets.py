@@ -14,6 +14,12 @@ MAX_P99_RATIO = {"release-gate@20k": 1.0, "simple@10k": 1.5}
 # Relative to BASE: the flushes of `many-partitions`, and the CPU time with LZ4.
 MAX_OUTSIDE_FLUSH_RATIO = 0.25
 MAX_LZ4_CPU_RATIO = 0.7
+# The broker's CPU time at a fixed rate, relative to Kafka's.
+MAX_CPU_RATIO = {"simple@10k": 0.45, "release-gate@20k": 0.45, "keyed@50k": 0.45, "many-partitions@10k": 0.25,
+                 "fan-out@3k": 0.45, "transactions@10k": 0.45}
+# The same records on few and on many partitions, and the most that the second case may cost relative to the first.
+IDLE_PARTITIONS = ["simple@200+6p", "simple@200+3000p"]
+MAX_IDLE_PARTITIONS_RATIO = 1.5
 MAX_RESTART_S = 5
 MAX_QUICK_START_MB = 550
 # A ratio from fewer rounds gets a note.
@@ -24,7 +30,9 @@ KILLED = ["release-gate+kill", "many-partitions+kill"]
 NEEDS = {
     **dict.fromkeys(MIN_RATE_RATIO, ["new", "kafka"]),
     "many-partitions": ["new", "kafka", "base"],
+    **dict.fromkeys(MAX_CPU_RATIO, ["new", "kafka"]),
     **dict.fromkeys(MAX_P99_RATIO, ["new", "aged", "kafka"]),
+    **dict.fromkeys(IDLE_PARTITIONS, ["new"]),
     "throughput+lz4": ["new", "base"],
     **{f"{case}+rf3": ["new"] for case in MAX_WRITTEN_PER_BYTE},
     **dict.fromkeys([*KILLED, "quick-start"], ["new"]),
@@ -68,6 +76,15 @@ def check_rate(results, case):
     return rate._replace(note="; ".join(filter(None, [f"disk_share {share.value:.2f}", rate.note])))
 
 
+def check_idle_partitions(results):
+    """Compares the CPU time of the same records on many partitions and on few."""
+    few, many = (check(results, case, "cores", float("inf")) for case in IDLE_PARTITIONS)
+    ratio = many.value / few.value if many.value and few.value else None
+    is_met = ratio is not None and ratio <= MAX_IDLE_PARTITIONS_RATIO and few.verdict == many.verdict == "met"
+    verdict = "not measured" if ratio is None else "met" if is_met else "MISSED"
+    return Check(many.case, f"cores, to {few.case}", ratio, f"at most {MAX_IDLE_PARTITIONS_RATIO}", verdict, many.note)
+
+
 def report(results):
     """Prints and saves the verdicts. Returns False if a target is missed or a run of this build has failed."""
     killed = dict.fromkeys([*KILLED, *(row["workload"] for row in results.rows if "+kill" in row["workload"])])
@@ -79,6 +96,8 @@ def report(results):
         check(results, "many-partitions", "outside_flushes_per_mb", MAX_OUTSIDE_FLUSH_RATIO, under="base"),
         *(check(results, case, "p99_ms", limit, name, "kafka")
           for case, limit in MAX_P99_RATIO.items() for name in ("new", "aged")),
+        *(check(results, case, "cores", limit, under="kafka") for case, limit in MAX_CPU_RATIO.items()),
+        check_idle_partitions(results),
         check(results, "throughput+lz4", "cpu_s_per_gb", MAX_LZ4_CPU_RATIO, under="base"),
         *(check(results, case, "restart_s", MAX_RESTART_S, summary=max) for case in killed),
         check(results, "quick-start", "data_mb", MAX_QUICK_START_MB),

@@ -148,6 +148,8 @@ build_image() {
   install -D "$DEPLOY/container/entrypoint" "$tree/usr/bin/corelog-entrypoint"
   install -D "$DEPLOY/container/kafka-run" "$tree/etc/kafka/docker/run"
   install -D -m 644 -t "$tree/etc/corelog" "$DEPLOY/corelog.toml"
+  # A container without a memory limit shares its machine.
+  sed -i 's/^memory = /#&/' "$tree/etc/corelog/corelog.toml"
   install -D -m 644 -t "$tree/usr/share/doc/corelog" "$SHARE"/licenses/corelog/* "$SHARE/doc/corelog/NOTICE"
   # Docker, Podman and Buildah all look for this name.
   install -m 644 "$DEPLOY/container/Containerfile" "$OUT/image/Dockerfile"

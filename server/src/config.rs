@@ -37,7 +37,9 @@ use self::container::ContainerSettings;
 use self::environment::Environment;
 use self::kraft::KraftSettings;
 use self::providers::Providers;
-pub use self::sizes::{check_address_space, check_descriptors, check_memory, parse_size};
+pub use self::sizes::{
+    MAX_MEMORY_PERCENT, MemorySize, check_address_space, check_descriptors, check_memory, parse_size,
+};
 use self::sizes::{parse_journal, parse_journal_bypass, parse_max_disk, parse_memory};
 use crate::cores::parse_cores;
 use crate::remote_store::{Location, RemoteConfig};
@@ -116,8 +118,9 @@ pub struct Serve {
     /// four CPUs, and a dedicated physical core if there are at least eight physical cores [default: the last CPU]
     #[arg(long, value_name = "LIST")]
     metadata_cores: Option<String>,
-    /// Total memory to use, such as 8GiB [default: 1GiB per core, at most half of the available memory]
-    #[arg(long, value_name = "SIZE")]
+    /// Total memory to use, as a size (8GiB) or a percentage of the machine or cgroup (75%). Up to half of it caches
+    /// recent records [default: 1GiB per core, at most half of the available memory]
+    #[arg(long, value_name = "SIZE|PERCENT%")]
     memory: Option<String>,
     /// Total disk space for the journals, such as 2GiB. Each core has a journal: a write-ahead log that holds records
     /// until they are flushed to segments [default: starts small and grows with load to 512MiB per core, or less with
@@ -290,8 +293,8 @@ pub struct Settings {
     /// CPUs for the thread that runs the controller and takes part in the metadata quorum (`--metadata-cores`); `None`
     /// for the default.
     pub metadata_cores: Option<Vec<usize>>,
-    /// Memory limit in bytes (`--memory`); `None` for the default.
-    pub memory_bytes: Option<u64>,
+    /// Memory limit (`--memory`); `None` for the default.
+    pub memory: Option<MemorySize>,
     /// Total size in bytes of the write-ahead journals of all cores (`--journal`); `None` for the default.
     pub journal_bytes: Option<u64>,
     /// Disk usage limit (`--max-disk`); `None` for no limit.
@@ -565,7 +568,7 @@ impl Serve {
             node_id: self.node_id.unwrap_or(1),
             cores: cores("cores", &self.cores)?,
             metadata_cores: cores("metadata-cores", &self.metadata_cores)?,
-            memory_bytes: self.memory.as_deref().map(parse_memory).transpose()?,
+            memory: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
             max_disk: self.max_disk.as_deref().map(parse_max_disk).transpose()?,
             remote: self.remote_store.as_deref().map(Location::parse).transpose()?.map(|location| RemoteConfig {

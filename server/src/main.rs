@@ -154,10 +154,12 @@ fn broker_config(
     let descriptors = host.descriptors;
     // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
-    let memory_bytes = match settings.memory_bytes {
-        Some(bytes) => check_memory(bytes, shards, available_memory(host).unwrap_or(u64::MAX))?,
-        None if settings.is_dev => sizing::dev_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
-        None => sizing::default_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
+    let available = available_memory(host);
+    let assumed = available.unwrap_or(FALLBACK_MEMORY);
+    let memory_bytes = match settings.memory {
+        Some(size) => check_memory(size.bytes(assumed), shards, available.unwrap_or(u64::MAX))?,
+        None if settings.is_dev => sizing::dev_memory(assumed, shards),
+        None => sizing::default_memory(assumed, shards),
     };
     check_address_space(memory_bytes, linux::max_address_space())?;
     check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;

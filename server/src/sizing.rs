@@ -11,8 +11,8 @@ use engine::limits::{
 };
 use engine::node::{MaxDisk, NodeConfig};
 
-/// Default memory in bytes for each shard. Half of it caches recently written records. More would be wasted: consumers
-/// that keep up need far less, and lagging ones read from disk anyway.
+/// Default memory in bytes for each shard. Half of it caches recently written records. That suits a machine with
+/// other work; the configuration file of the packages takes most of a dedicated one.
 const MEMORY_PER_SHARD: u64 = 1 << 30;
 /// File descriptors that each shard needs to work well: half for its journal and segments, and half for its runtime
 /// and connections.

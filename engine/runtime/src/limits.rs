@@ -426,15 +426,15 @@ pub const PRODUCER_ADMISSION_BYTES: usize = 200;
 /// Idle time after which a fetch session may be evicted by any new session, as in Kafka.
 pub const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
 
-/// Measured memory per partition of a fetch session in bytes, excluding the topic name.
-pub const FETCH_SESSION_PARTITION_BYTES: usize = 256;
+/// Memory per partition of a fetch session in bytes, including its watcher and excluding the topic name.
+pub const FETCH_SESSION_PARTITION_BYTES: usize = 320;
 
 /// Memory per partition of a share session in bytes, covering its entries in two maps.
-pub const SHARE_SESSION_PARTITION_BYTES: usize = 160;
+pub const SHARE_SESSION_PARTITION_BYTES: usize = 384;
 
 /// Bytes of memory that a long-polling request uses for each partition on which it waits for new records. The value was
 /// measured. It includes the memory on both the core that serves the connection and the core that owns the partition.
-pub const WAITER_BYTES: usize = 450;
+pub const WAITER_BYTES: usize = 512;
 
 /// Delay before a share partition's leader retries a request to a share coordinator that was not ready.
 pub const SHARE_COORDINATOR_RETRY: Duration = Duration::from_millis(50);

@@ -19,6 +19,7 @@
 //! permit from the node's [`Allowance`].
 
 mod allowance;
+mod cache_pool;
 pub mod heap;
 mod queue;
 mod spare;
@@ -31,9 +32,11 @@ use std::task::Poll;
 use crate::costs::Gauge;
 use crate::limits::{
     MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
+    TAIL_IDLE_MEMORY_DIVISOR,
 };
 pub use allowance::Ticket;
 pub use allowance::{Allowance, Claim, Permit};
+pub use cache_pool::{CacheGrant, CachePool, CacheUsage};
 use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
 pub use spare::{Loan, SpareMemory};
 
@@ -86,8 +89,8 @@ pub enum Class {
     OpenSegments,
     /// The fixed memory overhead of each connection. The amount is based on measurements of idle connections.
     Connections,
-    /// Memory for records that were read from disk ahead of a sequential reader.
-    ReadAhead,
+    /// Records that were read from disk recently, or ahead of a sequential reader.
+    DiskReads,
     /// Buffers that the kernel may still read for zero-copy sends.
     ZeroCopy,
     /// The caches and upload buffers of tiered storage.
@@ -98,11 +101,14 @@ pub enum Class {
     Http,
     /// The decoded forms of the requests that are being handled, and the responses that are being built for them.
     DecodedRequests,
+    /// The partitions that a connection remembers between requests: those of a Fetch without a session, and those in
+    /// which its transaction has been verified.
+    ConnectionCaches,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 26] = [
+    pub const ALL: [Class; 27] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -123,12 +129,13 @@ impl Class {
         Class::Compaction,
         Class::OpenSegments,
         Class::Connections,
-        Class::ReadAhead,
+        Class::DiskReads,
         Class::ZeroCopy,
         Class::Remote,
         Class::Lag,
         Class::Http,
         Class::DecodedRequests,
+        Class::ConnectionCaches,
     ];
 
     fn index(self) -> usize {
@@ -143,10 +150,8 @@ impl Class {
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
-        matches!(
-            self,
-            Class::ReadAhead | Class::ZeroCopy | Class::Remote | Class::Lag | Class::Http | Class::DecodedRequests
-        )
+        use Class::*;
+        matches!(self, ZeroCopy | Remote | Lag | Http | DecodedRequests | ConnectionCaches)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -163,6 +168,10 @@ impl Class {
 /// The number of equal shares into which a core's memory is divided. The budgets for requests, responses and other uses
 /// are given in these shares.
 const TOTAL_SHARES: u64 = 64;
+
+/// Cached disk reads may use the core's idle memory divided by this number, and at least this many shares.
+const DISK_READS_DIVISOR: usize = 4;
+const MIN_DISK_READ_SHARES: usize = 3;
 
 /// Returns the number of shares of a core's memory that the category `class` may use. One share is 1/64 of that memory.
 /// Unassigned shares go to the pool of reusable buffers; see [`crate::limits::POOL_SHARE`].
@@ -184,11 +193,11 @@ const fn class_shares(class: Class) -> u64 {
         Class::TailCache => 11,
         // 167,000 producers with 1 GiB per core; see `PRODUCER_BYTES`.
         Class::Producers => 4,
-        // 60,000 partitions with 1 GiB per core; see `FETCH_SESSION_PARTITION_BYTES`.
+        // 52,000 partitions with 1 GiB per core; see `FETCH_SESSION_PARTITION_BYTES`.
         Class::FetchSessions => 1,
-        // Share sessions need less per partition than fetch sessions.
+        // 43,000 partitions with 1 GiB per core; see `SHARE_SESSION_PARTITION_BYTES`.
         Class::ShareSessions => 1,
-        // About 75,000 awaited partitions with 1 GiB per core; see `WAITER_BYTES`.
+        // About 65,000 awaited partitions with 1 GiB per core; see `WAITER_BYTES`.
         Class::Purgatory => 2,
         // Members, subscriptions and committed offsets: 300,000 offsets with 1 GiB per core.
         Class::Groups => 4,
@@ -201,7 +210,9 @@ const fn class_shares(class: Class) -> u64 {
         // These borrow from the tail cache's share, all of it if necessary.
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
         // These borrow a limited part of the tail cache's share; see `SpareMemory`.
-        Class::ReadAhead | Class::ZeroCopy | Class::Lag => 0,
+        Class::ZeroCopy | Class::Lag | Class::ConnectionCaches => 0,
+        // Uses memory that the other classes leave idle; see `MemoryBudget::limit`.
+        Class::DiskReads => 0,
         // Borrows up to seven shares from the tail cache; see `remote::memory`.
         Class::Remote => 0,
         // Borrows from the tail cache. The HTTP server enforces its own limit.
@@ -353,9 +364,36 @@ impl MemoryBudget {
         let own = self.of(class).limit;
         match class {
             Class::TailCache => own.saturating_sub(self.lent(None)),
+            Class::DiskReads => {
+                let is_idle = self.0.allowance.borrow().used() == 0;
+                let idle = if is_idle { self.idle_bytes().min(self.max_cache_bytes()) } else { 0 };
+                (idle / DISK_READS_DIVISOR).max(MIN_DISK_READ_SHARES * self.share_bytes())
+            }
             _ if class.may_borrow() => own + self.of(Class::TailCache).limit.saturating_sub(self.lent(Some(class))),
             _ => own,
         }
+    }
+
+    /// Returns the bytes that the log tails and the cached disk reads may hold together. It matters on a small node, where
+    /// the program itself takes much of the memory.
+    fn max_cache_bytes(&self) -> usize {
+        let core_bytes = self.share_bytes() * TOTAL_SHARES as usize;
+        (core_bytes / 5 * 4).saturating_sub(PROCESS_OVERHEAD_BYTES / self.0.cores.get())
+    }
+
+    /// Returns the bytes that this core contributes to the node's [`CachePool`]. They are the sum of:
+    ///
+    /// - the read cache's limit;
+    /// - the limit for records not yet written to segments;
+    /// - part of the core's unused memory.
+    ///
+    /// The last term is capped at the read cache's limit, because unused memory is overestimated on a core with very little
+    /// memory.
+    pub fn bytes_for_tails(&self) -> usize {
+        let own = self.limit(Class::TailCache);
+        let undrained = self.limit(Class::Undrained);
+        let all = own + undrained + (self.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own);
+        all.min(self.max_cache_bytes() - self.max_cache_bytes() / DISK_READS_DIVISOR).max(undrained)
     }
 
     /// Returns how many bytes the record batch cache has lent from its budget to other memory categories. Loans to the
@@ -732,7 +770,7 @@ mod tests {
     fn spare_memory_shrinks_only_the_tail_cache() {
         let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
         let limits = || [Class::Groups, Class::TailCache].map(|class| budget.limit(class));
-        let ([groups, cache], spare) = (limits(), SpareMemory::new(&budget, Class::ReadAhead));
+        let ([groups, cache], spare) = (limits(), SpareMemory::new(&budget, Class::ZeroCopy));
         let _loan = spare.try_borrow(100);
         assert_eq!(limits(), [groups, cache - 100]);
         let _all = budget.try_reserve(Class::Groups, groups);

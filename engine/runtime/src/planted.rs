@@ -356,8 +356,31 @@ pub enum Bug {
     /// Deliberate bug: startup fails if a block is unreadable in just one of a checkpoint's two identical files
     /// (mirrors).
     MirrorFaultEndsStart,
-    /// Deliberate bug: when a Fetch request completes, its long polls for partitions on other cores are not cancelled.
+    /// Deliberate bug: when a subscription ends, its watchers stay with their partitions.
     WaiterOutlivesFetch,
+    /// Deliberate bug: a subscription misses a new high watermark.
+    LostMarkOfHighWatermark,
+    /// Deliberate bug: a subscription of a `read_committed` consumer misses a new high watermark while a transaction holds
+    /// the last stable offset back.
+    LostMarkOfHiddenRecords,
+    /// Deliberate bug: a subscription misses a new local log start offset.
+    LostMarkOfLogStart,
+    /// Deliberate bug: a subscription misses a deletion in the remote tier.
+    LostMarkOfRemoteStart,
+    /// Deliberate bug: a subscription misses the truncation of a log.
+    LostMarkOfTruncation,
+    /// Deliberate bug: a subscription misses a change of leader and the deletion of a topic.
+    LostMarkOfLeaderChange,
+    /// Deliberate bug: a subscription misses the expiry of the broker's lease.
+    LostMarkOfLeaseExpiry,
+    /// Deliberate bug: a subscription misses a change of the ACLs or of the preferred read replica.
+    LostMarkOfMetadata,
+    /// Deliberate bug: a subscription forgets a partition whose records did not fit into the response.
+    LostMarkOfWithheldRecords,
+    /// Deliberate bug: a share consumer's subscription misses records that another member has released.
+    LostMarkOfReleasedRecords,
+    /// Deliberate bug: a connection skips the verification of a transaction's first batch after an earlier transaction.
+    VerificationOutlivesTransaction,
     /// Deliberate bug: eviction from the cache of recent batches stops at the first buffer that cannot be evicted,
     /// instead of skipping it. A buffer cannot be evicted until its data is written to a segment.
     EvictionStopsAtPinned,
@@ -863,7 +886,7 @@ impl Bug {
     ];
 
     /// The deliberate bugs in general broker code, which belong to none of the more specific `*_BUGS` lists.
-    pub const BROKER_BUGS: [Bug; 48] = [
+    pub const BROKER_BUGS: [Bug; 47] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,
         Bug::AcknowledgePastGap,
@@ -893,7 +916,6 @@ impl Bug {
         Bug::SnapshotLeavesOutPending,
         Bug::CheckpointLeavesOutProducer,
         Bug::MirrorFaultEndsStart,
-        Bug::WaiterOutlivesFetch,
         Bug::EvictionStopsAtPinned,
         Bug::RemovedTopicKeepsTail,
         Bug::LongWorkNeverYields,

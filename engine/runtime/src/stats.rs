@@ -265,6 +265,15 @@ pub struct JournalStats {
     pub files: Gauge,
 }
 
+/// Metrics of the reads of segments for consumers and followers.
+#[derive(Debug, Default)]
+pub struct ReadStats {
+    /// Bytes read from the disk, including those that were read ahead.
+    pub disk_bytes: Counter,
+    /// Bytes taken from the cache of recent disk reads.
+    pub cached_bytes: Counter,
+}
+
 /// Metrics of background storage work: segment writes, checkpoints, retention, compaction and corruption checks.
 #[derive(Debug, Default)]
 pub struct HousekeepingStats {
@@ -549,6 +558,8 @@ pub struct CoreStats {
     pub journal: JournalStats,
     /// Metrics of background storage work, such as segment writes, recovery checkpoints and cache evictions.
     pub housekeeping: HousekeepingStats,
+    /// Reads of segments.
+    pub reads: ReadStats,
     /// Replication and cluster state.
     pub replication: ReplicationStats,
     /// Open, accepted and rejected client connections.
@@ -592,6 +603,7 @@ impl Default for CoreStats {
             produce_errors: ErrorCounts::default(),
             journal: JournalStats::default(),
             housekeeping: HousekeepingStats::default(),
+            reads: ReadStats::default(),
             replication: ReplicationStats::default(),
             connections: ConnectionStats::default(),
             zero_copy: ZeroCopyStats::default(),

@@ -2,7 +2,7 @@
 //! goes to the controller or to a shard, a core that owns some of the partitions.
 //!
 //! Invariants: every request gets exactly one reply, but replies can arrive in any order. If the sender abandons a
-//! request that is waiting for new records, the shard cancels that wait too.
+//! long-poll request, the shard cancels that wait too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -23,6 +23,7 @@ use crate::shard::reply::{ReplyRouter, ReplyTo};
 use crate::shard::sampling::PartitionSampler;
 use crate::shard::storage::hung_disks::DiskReports;
 use crate::shard::tiering::RemoteTier;
+use crate::shard::transaction_ends::TransactionEnds;
 
 use crate::shard::{PublishedImage, Shard};
 
@@ -38,7 +39,7 @@ use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::journal::device::NodeDevices;
 use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
-use crate::memory::{self, Allowance, MemoryBudget};
+use crate::memory::{self, Allowance, CachePool, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
@@ -149,6 +150,8 @@ pub struct ShardRecovery {
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
+    pub(super) cache_pool: Arc<CachePool>,
+    pub(super) transaction_ends: Arc<TransactionEnds>,
     pub(super) devices: Arc<NodeDevices>,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
@@ -478,9 +481,19 @@ impl Core {
         self.0.shard.borrow().as_ref().filter(|_| number == self.0.io.core()).cloned()
     }
 
-    /// Returns the number of requests on this core that are waiting for stable storage or for new records.
+    /// Returns the number of requests on this core that are waiting for stable storage or for the remote tier.
     pub fn waiting(&self) -> usize {
         self.0.shard.borrow().as_ref().map_or(0, |shard| shard.waiting())
+    }
+
+    /// Returns [`TransactionEnds::count`] for this node.
+    pub fn transaction_ends(&self, producer_id: i64) -> u64 {
+        self.0.shard.borrow().as_ref().map_or(0, |shard| shard.transaction_ends().count(producer_id))
+    }
+
+    /// Returns the number of watchers of this core's logs. Visits every partition.
+    pub fn watchers(&self) -> usize {
+        self.0.shard.borrow().as_ref().map_or(0, |shard| shard.watchers())
     }
 
     /// Returns the number of shard requests from this core that are still awaiting a reply.

@@ -7,10 +7,7 @@
 //! Invariant: a session id, modulo the number of shards, is the index of the shard that holds the session.
 
 use super::Core;
-use crate::fetching::{
-    Fetch, FetchResultSummary, FetchSessionRequest, FetchSessionResponse, LAST_EPOCH, NO_SESSION, SessionCall,
-    SessionReply,
-};
+use crate::fetching::{Fetch, FetchPartitions, FetchSessionRequest, Finished, NO_SESSION, SessionCall, SessionReply};
 use crate::protocol::ErrorCode;
 use crate::shard::message::{Reply, Request};
 
@@ -24,46 +21,46 @@ pub async fn bytes_of(core: &Core, id: i32) -> usize {
     }
 }
 
-/// Applies a Fetch request of `principal` to its session, and returns the partitions to read.
+/// Applies a Fetch request of `principal` to its session, and returns the partitions to read. A full request starts from
+/// the partitions that `previous` returns; see [`Fetch::full`].
 ///
 /// # Errors
 /// The top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
 /// FETCH_SESSION_TOPIC_ID_ERROR.
-pub async fn begin(core: &Core, principal: &str, request: FetchSessionRequest) -> Result<Fetch, ErrorCode> {
-    match other_holder(core, request.session_id) {
-        None => {}
-        Some(shard) if request.is_full() => {
-            let close =
-                FetchSessionRequest { epoch: LAST_EPOCH, requested: Vec::new(), forgotten: Vec::new(), ..request };
-            call(core, shard, SessionCall::Begin(principal.to_owned(), close)).await;
-        }
-        Some(shard) => {
-            return match call(core, shard, SessionCall::Begin(principal.to_owned(), request)).await {
-                Some(SessionReply::Begin(fetch)) => fetch,
-                _ => Err(ErrorCode::FetchSessionIdNotFound),
-            };
-        }
-    }
-    core.shard().fetch_sessions.borrow_mut().begin(core.io().now(), principal, request)
-}
-
-/// Creates or updates the session after the partitions of `fetch` have been read, and decides which of them the
-/// response includes. `results` has one entry per partition. Returns `None` if the node is shutting down.
-pub async fn finish(
+pub async fn begin(
     core: &Core,
     principal: &str,
-    fetch: &Fetch,
-    results: Vec<FetchResultSummary>,
-) -> Option<FetchSessionResponse> {
-    let Some(shard) = other_holder(core, fetch.session_id()) else {
+    request: FetchSessionRequest,
+    previous: impl FnOnce() -> FetchPartitions,
+) -> Result<Fetch, ErrorCode> {
+    let id = request.session_id;
+    let holder = other_holder(core, id);
+    if request.is_full() {
+        match holder {
+            None => core.shard().fetch_sessions.borrow_mut().close(principal, id),
+            Some(shard) => _ = call(core, shard, SessionCall::Close(principal.to_owned(), id)).await,
+        }
+        return Ok(Fetch::full(request, previous()));
+    }
+    let Some(shard) = holder else {
+        return core.shard().fetch_sessions.borrow_mut().begin(core.io().coarse_now(), principal, request);
+    };
+    match call(core, shard, SessionCall::Begin(principal.to_owned(), request)).await {
+        Some(SessionReply::Begin(fetch)) => fetch.map(|fetch| *fetch),
+        _ => Err(ErrorCode::FetchSessionIdNotFound),
+    }
+}
+
+/// Creates or updates the session after the results of `fetch` have been recorded. Returns `None` if the node is shutting
+/// down.
+pub async fn finish(core: &Core, principal: &str, fetch: Fetch) -> Option<Finished> {
+    let id = fetch.session_id();
+    let Some(shard) = other_holder(core, id) else {
         let (io, shards) = (core.io(), core.shards() as u64);
         let new_id = || io.random_u64() % ((1 << 31) / shards) * shards + io.core() as u64;
-        return Some(core.shard().fetch_sessions.borrow_mut().finish(io.now(), principal, fetch, &results, new_id));
+        return Some(core.shard().fetch_sessions.borrow_mut().finish(io.coarse_now(), principal, fetch, new_id));
     };
-    match call(core, shard, SessionCall::Finish(principal.to_owned(), fetch.clone(), results)).await? {
-        SessionReply::Finish(response) => Some(response),
-        other => unreachable!("unexpected reply to the completion of a fetch: {other:?}"),
-    }
+    call(core, shard, SessionCall::Finish(principal.to_owned(), fetch)).await.map(|_| Finished::InSession(id))
 }
 
 /// Returns the shard that would hold session `id`, unless that is this core's shard or no session can have that id.

@@ -231,6 +231,8 @@ impl Core {
             clock_s: start.clock_s,
             node_events: start.node_events,
             rate_limiters: start.rate_limiters,
+            cache_pool: start.cache_pool,
+            transaction_ends: start.transaction_ends,
         });
         shard.spawn_commit_task();
         let configs = TopicConfigResolver::new(start.image.broker_values(&config.settings));

@@ -31,8 +31,9 @@ use crate::log::journal::device::NodeDevices;
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::segment::trash::{self, Trash};
-use crate::memory::Allowance;
+use crate::memory::{Allowance, CachePool};
 use crate::metadata::{MetadataImage, features};
+use crate::shard::transaction_ends::TransactionEnds;
 
 /// The state with which the metadata core begins to serve.
 struct Started {
@@ -308,6 +309,8 @@ impl Core {
         };
         let node_events = Arc::new(NodeEvents::default());
         let rate_limiters = Arc::new(NodeRateLimiters::default());
+        let cache_pool = Arc::new(CachePool::new(self.shards()));
+        let transaction_ends = Arc::new(TransactionEnds::default());
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let devices = Arc::new(NodeDevices::default());
@@ -323,6 +326,8 @@ impl Core {
             sender,
             node_events: node_events.clone(),
             rate_limiters: rate_limiters.clone(),
+            cache_pool: cache_pool.clone(),
+            transaction_ends: transaction_ends.clone(),
             disk_reports: disk_reports.clone(),
             trash: trash.clone(),
         };

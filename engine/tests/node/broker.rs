@@ -4,6 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic, TopicName};
+use engine::fetching::Observation;
+use engine::fetching::watch::Marks;
 use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, NodeId, World};
 use engine::node::{Core, NodeConfig};
@@ -12,7 +14,7 @@ use engine::record::BatchBuilder;
 use engine::shard::exchange::PendingProduce;
 use engine::shard::message::{
     EndTransactionMarker, ListOffset, ListedOffset, MarkerPart, PartitionId, Produce, ProducePart, Produced, Read,
-    ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction,
+    ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction, Watcher,
 };
 
 use super::test_node::TestNode;
@@ -21,6 +23,18 @@ use super::test_node::TestNode;
 pub(crate) fn send_batches(core: &Core, produce: Produce, completed: &Notify) -> PendingProduce {
     let shards: Vec<usize> = produce.parts.iter().map(|part| core.shard_of(part.id)).collect();
     core.produce(produce, shards.into_iter(), completed)
+}
+
+/// A subscription to one partition.
+pub(crate) struct Watching {
+    pub(crate) marks: Marks,
+    _observations: Vec<Option<Observation>>,
+}
+
+impl Watching {
+    pub(crate) fn is_marked(&self) -> bool {
+        self.marks.contains(0)
+    }
 }
 
 /// A handle to a running node with the topic `t`. Valid until the node crashes.
@@ -120,6 +134,18 @@ impl Broker {
         let shard = self.core.shard_of(read.parts[0].id);
         match self.request_on_shard(shard, Request::Read(read)) {
             Reply::Read(parts) => parts,
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    }
+
+    /// Reads a partition from `offset`, and watches it for the next change.
+    pub(crate) fn watch(&self, partition: i32, offset: i64, read_committed: bool) -> Watching {
+        let from = self.read_from(partition, offset);
+        let shard = self.core.shard_of(from.id);
+        let read = Read { read_committed, max_bytes: 1 << 20, min_one_batch: true, parts: vec![from] };
+        let marks = Marks::default();
+        match self.request_on_shard(shard, Request::Fetch(read, Watcher { marks: marks.clone(), slots: vec![0] })) {
+            Reply::Fetch(_, observations) => Watching { marks, _observations: observations },
             other => panic!("unexpected reply: {other:?}"),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::protocol::ErrorCode;
-use engine::shard::message::{Await, DeleteRecords, ProducePart, Read, Reply, Request};
+use engine::shard::message::{DeleteRecords, ProducePart, Read, Reply, Request};
 
 use crate::node::appends::batch;
 use crate::node::broker::Broker;
@@ -57,13 +57,10 @@ fn deleted_topic_can_be_recreated_immediately() {
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 1, &[]);
     let old = broker.id(0);
     fill(&broker, 10);
-    let deadline = broker.core.io().now() + Duration::from_secs(3600);
-    let wait = Request::Await(Await { deadline, min_bytes: 1, read_committed: false, parts: vec![(old, 10)] });
-    let waiter = broker.core.request(0, wait);
+    let watching = broker.watch(0, 10, false);
 
     broker.delete_topic();
-    assert!(broker.core.io().now() < deadline, "topic deletion must not wait for the pending fetch");
-    assert!(matches!(broker.block_on(|_| waiter), Some(Reply::Await)));
+    assert!(watching.is_marked(), "a waiting fetch must learn of the deletion");
     let part = || ProducePart { id: old, records: batch(0, b"late"), guard: None };
     assert_eq!(broker.append(-1, vec![part()])[0].error, ErrorCode::NotLeaderOrFollower);
 

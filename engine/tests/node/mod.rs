@@ -4,6 +4,7 @@
 mod appends;
 mod backpressure;
 mod broker;
+mod cache;
 mod clock;
 mod committed;
 mod compaction;

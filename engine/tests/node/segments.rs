@@ -491,7 +491,12 @@ fn small_journal(shards: usize) -> NodeConfig {
 /// Truncation T6: a truncation stays in effect after its journal file is recycled.
 #[test]
 fn truncation_survives_journal_recycling() {
-    let world = Rc::new(World::new(1, Faults::none()));
+    // In some schedules, a checkpoint has the truncation before the journal has.
+    (1..=8).for_each(recycle_journal_after_truncation);
+}
+
+fn recycle_journal_after_truncation(seed: u64) {
+    let world = Rc::new(World::new(seed, Faults::none()));
     let broker = Broker::start(world.clone(), world.add_node(), small_journal(1), 2, &[]);
     (0..3).for_each(|_| append(&broker, b"a", Some(&LARGE[..60_000])));
     let broker = restarted(broker, small_journal(1), |_, _| {});

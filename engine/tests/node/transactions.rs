@@ -10,13 +10,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::Io;
+use engine::io::local::poll_now;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{
-    Await, EndTransactionMarker, MarkerPart, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
+    EndTransactionMarker, MarkerPart, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
     VerificationGuard,
 };
 
@@ -382,26 +383,14 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
     let broker = start(world, node);
     let mut model = Model::new(1);
     model.produce(&broker, 0);
-    let deadline = broker.core.io().now() + Duration::from_secs(3600);
-    let wait = |read_committed, seen| {
-        let wait = Await { deadline, min_bytes: 1, read_committed, parts: vec![(broker.id(0), seen)] };
-        broker.block_on(|core| async move {
-            let io = core.io().clone();
-            let woken = async {
-                core.request(0, Request::Await(wait)).await;
-                true
-            };
-            let timeout = async {
-                io.sleep(Duration::from_secs(1)).await;
-                false
-            };
-            futures_lite::future::or(woken, timeout).await
-        })
-    };
-    assert!(wait(false, 0), "the record is on stable storage");
-    assert!(!wait(true, 0), "an open transaction must not wake the reader");
+    let watching = broker.watch(0, 0, true);
+    let mut wait = std::pin::pin!(watching.marks.wait(1));
+    assert!(poll_now(&mut wait).is_none());
+    model.produce(&broker, 0);
+    assert!(watching.is_marked(), "the high watermark has advanced");
+    assert!(poll_now(&mut wait).is_none(), "an open transaction must not wake the reader");
     model.end_transaction(&broker, 0);
-    assert!(wait(true, 0), "the marker must wake the reader");
+    assert!(poll_now(&mut wait).is_some(), "the marker must wake the reader");
 }
 
 /// Half of the producer state memory is for transactions that cannot be evicted. That includes ended transactions whose

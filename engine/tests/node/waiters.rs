@@ -1,54 +1,26 @@
-//! Tests that an abandoned wait for new records is cleaned up on every core involved.
+//! Tests that a subscription that has ended or stopped reading leaves nothing on the shards.
 
-use std::time::Duration;
+use std::rc::Rc;
 
-use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::sim::{Faults, World};
-use engine::node::Core;
-use engine::shard::message::{Await, PartitionId, Request};
+use engine::record::BatchBuilder;
 
+use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
 
-const SHARDS: usize = 3;
-const PARTITIONS: i32 = 12;
-
-/// Returns the numbers of waiting requests and outstanding replies across all shards.
-fn outstanding(cores: &[Core]) -> (usize, usize) {
-    (cores.iter().map(Core::waiting).sum(), cores.iter().map(Core::pending_replies).sum())
-}
-
 #[test]
-fn an_abandoned_wait_is_forgotten_by_every_core() {
-    for seed in 0..5 {
-        let world = World::new(seed, Faults::none());
-        let node = world.add_node();
-        let started = TestNode::start(&world, node, TestNode::config(SHARDS), |core| async move {
-            abandon_waits(&core).await;
-        });
-        started.ready(&world);
-        world.run_for(Duration::from_secs(1));
-        assert_eq!(outstanding(&started.cores()), (0, 0), "seed {seed}");
-    }
-}
-
-/// Starts day-long waits on all cores, listing each partition many times, and drops them immediately or after a short
-/// delay.
-async fn abandon_waits(core: &Core) {
-    let topic = NewTopic { name: "t".into(), partitions: PARTITIONS, replication_factor: 1, ..NewTopic::default() };
-    core.controller(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false }).await;
-    let topic_id = core.image().topic("t").expect("the topic exists").id;
-    let deadline = core.io().now() + Duration::from_secs(86_400);
-    for round in 0..20 {
-        let ids = (0..PARTITIONS).map(|partition| PartitionId { topic_id, partition });
-        let mut waits = Vec::new();
-        for shard in 0..core.shards() {
-            let parts: Vec<_> = ids.clone().filter(|id| core.shard_of(*id) == shard).map(|id| (id, 0)).collect();
-            let parts = parts.repeat(50);
-            waits
-                .push(core.wait(shard, Request::Await(Await { deadline, min_bytes: 1, read_committed: false, parts })));
-        }
-        core.io().sleep(Duration::from_millis(round % 3)).await;
-        let settled = futures_lite::future::poll_once(&mut waits[0]).await;
-        assert!(settled.is_none(), "the wait must stay pending without new records");
-    }
+fn watcher_ends_with_its_subscription_or_with_the_next_change() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let broker = Broker::start(world.clone(), world.add_node(), TestNode::config(1), 2, &[]);
+    let stopped = broker.watch(0, 0, false);
+    let ended = broker.watch(1, 0, false);
+    assert_eq!(broker.core.watchers(), 2);
+    assert!(!ended.is_marked());
+    drop(ended);
+    assert_eq!(broker.core.watchers(), 1);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(b"value"), &[]);
+    broker.append_one(broker.id(0), &batch);
+    assert!(stopped.is_marked(), "the mark must be set before the producer has its acknowledgement");
+    assert_eq!(broker.core.watchers(), 0);
 }

@@ -17,7 +17,7 @@ pub enum Cost {
     ClockReads,
     /// Bytes over which a CRC-32C was computed.
     ChecksummedBytes,
-    /// Bytes copied into buffers for disk I/O.
+    /// Bytes copied into buffers for disk I/O, or out of the TLS library for a send.
     CopiedBytes,
     /// Mailbox messages between cores.
     Messages,

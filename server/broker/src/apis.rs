@@ -12,6 +12,8 @@ pub(crate) enum Execution {
     Inline,
     /// The connection goes on as soon as the batches are on their way to the shards. Only Produce runs this way.
     Pipelined,
+    /// The connection goes on as soon as the handler reports that the request is on its way to the coordinator.
+    Ordered,
     /// The handler has its own task, because it may wait for records.
     AwaitsRecords,
     /// The handler has its own task, because it may wait for the requests of other group members.
@@ -63,7 +65,7 @@ macro_rules! with_api_table {
             Fetch: fetch::reply, AwaitsRecords, Once, Broker, Processing;
             ListOffsets: offsets::list, Inline, Repeatable, Broker, Logs;
             Metadata: metadata::metadata, Inline, Repeatable, Broker, General;
-            OffsetCommit: group_offsets::commit, Inline, Once, Broker, General;
+            OffsetCommit: group_offsets::commit, Ordered, Once, Broker, General;
             OffsetFetch: group_offsets::fetch, Inline, Repeatable, Broker, General;
             FindCoordinator: coordinators::find, Inline, Repeatable, Broker, General;
             JoinGroup: groups::join, AwaitsMembers, Once, Broker, Processing;

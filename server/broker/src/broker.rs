@@ -20,6 +20,7 @@ use engine::limits::{
 };
 use engine::link::frame::Sender;
 use engine::memory::max_connections;
+use engine::memory::{Class as Memory, SpareMemory};
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
@@ -136,6 +137,8 @@ pub struct Broker {
     pub config: Arc<BrokerConfig>,
     /// The sessions of the share consumers (KIP-932) that are connected to this core.
     pub share_sessions: RefCell<ShareSessions>,
+    /// Lends the memory for the partitions that a connection remembers between requests.
+    pub connection_caches: SpareMemory,
     /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
     pub producer_ids: RefCell<Range<i64>>,
     /// Serves the requests of `corelog remote`.
@@ -229,6 +232,7 @@ impl Broker {
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
         Rc::new(Broker {
+            connection_caches: SpareMemory::new(core.memory_budget(), Memory::ConnectionCaches),
             authorization_cache: RefCell::default(),
             audit: config.security.audit.fork(),
             preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),

@@ -6,8 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::fetching::FetchPartitions;
 use engine::io::Instant;
 use engine::io::local::Notify;
+use engine::memory::Loan;
 use engine::metadata::acls::Subject;
 use engine::metadata::brokers::EndpointType;
 use futures_lite::future;
@@ -17,6 +19,7 @@ use crate::security::listener::Listener;
 use crate::security::principal::{ANONYMOUS, principal_of, user_of};
 use crate::security::sasl::Identity;
 use crate::stats::clients::ClientStats;
+use crate::verified_partitions::VerifiedPartitions;
 
 /// Whether a client can still send requests and receive responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +58,11 @@ pub struct Client {
     /// It detects a redirect that did not work. If the client asks this leader for the same offsets again, the leader
     /// serves them itself.
     pub last_redirect: Cell<u32>,
+    /// The partitions of the latest Fetch request without a session, and the memory for them. The next such request reads
+    /// only those that have changed.
+    pub last_partitions: Cell<Option<Box<(FetchPartitions, Loan)>>>,
+    /// The partitions in which the transaction of the connection's producer has been verified.
+    pub(crate) verified_partitions: Cell<Option<Box<VerifiedPartitions>>>,
     /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
     /// When one of the client's requests started waiting for memory to hold a large response; `None` if none is
@@ -87,6 +95,8 @@ impl Client {
             gateway,
             connection_id,
             last_redirect: Cell::new(0),
+            last_partitions: Cell::new(None),
+            verified_partitions: Cell::new(None),
             is_consumer: Cell::new(false),
             starved_since: Cell::new(None),
             stats: ClientStats::new(now),

@@ -85,7 +85,8 @@ impl PendingResponse {
 }
 
 /// Starts handling a request. On return, a Produce has been queued on the cores that own its partitions; a Fetch,
-/// ShareFetch, JoinGroup or SyncGroup runs in its own task; any other request is complete. A Produce notifies
+/// ShareFetch, JoinGroup or SyncGroup runs in its own task; an OffsetCommit may be on its way to its coordinator; any
+/// other request is complete. A Produce notifies
 /// `produced` when it completes.
 ///
 /// # Errors
@@ -101,6 +102,11 @@ pub async fn start(
             return Ok(PendingResponse::Produce(Box::pin(produce::start(broker, context, produced)).await?));
         }
         Execution::AwaitsRecords | Execution::AwaitsMembers => return Ok(spawn(broker, context)),
+        Execution::Ordered => {
+            if let Some(memory) = try_reserve_task(broker, &context) {
+                return Ok(spawn_in_order(broker, context, memory).await);
+            }
+        }
         Execution::Inline => {}
     }
     if context.api.effect() == Effect::ChangesMetadata {
@@ -225,14 +231,47 @@ fn spawn(broker: &Rc<Broker>, context: RequestContext) -> PendingResponse {
     let (sender, receiver) = local::oneshot();
     let task_broker = broker.clone();
     broker.io().spawn(Class::Foreground, async move {
-        let response = serve_in_task(&task_broker, &context).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "request rejected; closing the connection");
-            error.count(&task_broker.io().stats().rejections);
-            Response::close_connection()
-        });
-        context.record_response(&response);
-        sender.send(response);
+        sender.send(response_or_close(&task_broker, &context, serve_in_task(&task_broker, &context).await));
     });
+    PendingResponse::Task(receiver)
+}
+
+fn response_or_close(broker: &Broker, context: &RequestContext, served: Result<Response, ConnectionError>) -> Response {
+    let response = served.unwrap_or_else(|error| {
+        tracing::debug!(%error, "request rejected; closing the connection");
+        error.count(&broker.io().stats().rejections);
+        Response::close_connection()
+    });
+    context.record_response(&response);
+    response
+}
+
+/// Reserves all memory that a small request needs to run in its own task. Returns `None` if the request is large or
+/// malformed, or if memory is short. The connection must then wait for the request.
+fn try_reserve_task(broker: &Broker, context: &RequestContext) -> Option<Reservation> {
+    let estimate =
+        working_memory::estimate(broker, context).ok().filter(|_| context.size() <= limits::SMALL_REQUEST)?;
+    let bytes = estimate + limits::UNRESERVED_WORKING_BYTES;
+    let budget = broker.core.memory_budget();
+    // Half is left to the requests that would have to wait for their working memory.
+    let fits = budget.used(Memory::DecodedRequests) + bytes <= budget.limit(Memory::DecodedRequests) / 2;
+    (fits && bytes <= budget.oversized_bytes()).then(|| budget.try_reserve(Memory::DecodedRequests, bytes))?
+}
+
+/// Handles a request in its own task, with `memory` from [`try_reserve_task`]. Returns when the handler has dropped
+/// [`RequestContext::turn`] or has finished.
+async fn spawn_in_order(broker: &Rc<Broker>, context: RequestContext, memory: Reservation) -> PendingResponse {
+    let (sender, receiver) = local::oneshot();
+    let (turn, turn_ended) = local::oneshot();
+    context.turn.set(Some(turn));
+    let task_broker = broker.clone();
+    broker.io().run_or_spawn(async move {
+        let served = serve_timed(&task_broker, &context).await;
+        drop(memory);
+        let served = served.map(|response| reserve_interim(&task_broker, response));
+        sender.send(response_or_close(&task_broker, &context, served));
+    });
+    turn_ended.await;
     PendingResponse::Task(receiver)
 }
 

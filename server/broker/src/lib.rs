@@ -53,4 +53,5 @@ pub mod response_memory;
 pub mod run;
 pub mod security;
 pub mod stats;
+mod verified_partitions;
 pub mod working_memory;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-/// Maximum in-flight Produce requests per connection. The Java client uses 5 and librdkafka can use far more, but
+/// Maximum in-flight Produce or OffsetCommit requests per connection. The Java client uses 5 and librdkafka can use far more, but
 /// throughput stops improving after a few dozen.
 pub const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 
@@ -104,6 +104,9 @@ pub const FETCH_RESPONSE_FACTOR: usize = 3;
 /// Upper limit on the working memory for one array element of a request, in bytes. For example, a two-letter topic name
 /// takes 5 bytes in a Metadata request and about 250 to process.
 pub const ELEMENT_BYTES: usize = 512;
+
+/// Like [`ELEMENT_BYTES`], for a Fetch or ShareFetch. Each partition also gets an entry in a subscription and a watcher.
+pub const FETCH_ELEMENT_BYTES: usize = 896;
 
 /// Like [`ELEMENT_BYTES`] for a request that changes the metadata, where each element can get a record or an error
 /// message with a topic name.

@@ -243,7 +243,7 @@ impl Renderer<'_> {
             "Acknowledged records that are not yet flushed to disk. Always 0 unless a topic has durability=relaxed.";
         self.gauge("corelog_acknowledged_not_durable_records", help, |core| &core.acknowledged_not_durable);
         self.gauge("corelog_partitions", "Partition replicas on this broker.", |core| &core.partitions);
-        let help = "Requests waiting for records to become durable or for new records to arrive.";
+        let help = "Requests waiting for records to become durable, for new records or for other group members.";
         self.gauge("corelog_waiting_requests", help, |core| &core.waiting);
     }
 
@@ -267,6 +267,10 @@ impl Renderer<'_> {
         self.histogram("corelog_journal_flush_seconds", "", |core| &core.journal.flush);
         let help = "Bytes evicted from the tail cache to stay within its memory limit.";
         self.counter("corelog_evicted_bytes_total", help, |core| &core.housekeeping.evicted_bytes);
+        let help = "Segment bytes read from the disk for consumers and followers.";
+        self.counter("corelog_disk_read_bytes_total", help, |core| &core.reads.disk_bytes);
+        let help = "Segment bytes that consumers and followers found in the cache of recent disk reads.";
+        self.counter("corelog_read_cache_hit_bytes_total", help, |core| &core.reads.cached_bytes);
         let help = "Segment bytes deleted by retention or DeleteRecords.";
         self.counter("corelog_deleted_bytes_total", help, |core| &core.housekeeping.deleted_bytes);
         let help = "Bytes of deleted files whose disk space is still being freed.";
@@ -665,10 +669,11 @@ fn class_name(class: Class) -> &'static str {
         Class::Groups => "groups",
         Class::Transactions => "transactions",
         Class::Indexes => "indexes",
-        Class::ReadAhead => "read_ahead",
+        Class::DiskReads => "disk_reads",
         Class::ZeroCopy => "zero_copy",
         Class::Remote => "remote",
         Class::Lag => "lag",
+        Class::ConnectionCaches => "connection_caches",
         Class::Http => "http",
         Class::DecodedRequests => "decoded_requests",
         Class::RequestProcessing => "request_processing",

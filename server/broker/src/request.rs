@@ -10,6 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::fetching::NO_SESSION;
+use engine::io::local::Sender;
 use engine::io::{Instant, copy_out};
 use engine::limits::WAITER_BYTES;
 use engine::memory::{Class as Memory, MemoryBudget, Permit, Reservation};
@@ -31,8 +33,10 @@ use crate::{limits, stats};
 pub enum Concurrency {
     /// May run concurrently with other Produce requests.
     Produce,
-    /// May run concurrently with other Fetch requests.
+    /// May run concurrently with other Fetch requests that name no session.
     Fetch,
+    /// May run concurrently with other OffsetCommit requests, so that they share a flush.
+    Commit,
     /// Must not run concurrently with any other request.
     Barrier,
 }
@@ -200,6 +204,8 @@ pub struct RequestContext {
     pub working_memory: RefCell<WorkingMemory>,
     /// For a large fetch, the memory reserved for its response without the records.
     pub fetch_memory: Cell<Option<Box<Reservation>>>,
+    /// The connection starts no further request until this is dropped; see [`crate::apis::Execution::Ordered`].
+    pub turn: Cell<Option<Sender<()>>>,
 }
 
 impl RequestContext {
@@ -245,6 +251,7 @@ impl RequestContext {
             reservation: RefCell::new(reservation),
             working_memory: RefCell::default(),
             fetch_memory: Cell::default(),
+            turn: Cell::default(),
             acl_state: Cell::new(AclState::Unchecked),
         })
     }
@@ -259,9 +266,23 @@ impl RequestContext {
     pub fn concurrency(&self) -> Concurrency {
         match self.api_key {
             ApiKey::Produce => Concurrency::Produce,
-            ApiKey::Fetch => Concurrency::Fetch,
+            // The requests of a fetch session take turns with its partitions.
+            ApiKey::Fetch if self.fetch_session_id() == NO_SESSION => Concurrency::Fetch,
+            ApiKey::OffsetCommit => Concurrency::Commit,
             _ => Concurrency::Barrier,
         }
+    }
+
+    /// Returns the session id of a Fetch request, without decoding the whole request.
+    pub fn fetch_session_id(&self) -> i32 {
+        /// First Fetch version with fetch sessions (KIP-227).
+        const SESSIONS_VERSION: i16 = 7;
+        /// First Fetch version in which the replica id is a tagged field (KIP-903).
+        const TAGGED_REPLICA_ID_VERSION: i16 = 15;
+        // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
+        let before = if self.version < TAGGED_REPLICA_ID_VERSION { 17 } else { 13 };
+        let id = self.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| self.version >= SESSIONS_VERSION);
+        id.map_or(NO_SESSION, |id| i32::from_be_bytes(*id))
     }
 
     /// Returns the client id from the request header, or an empty string if it is null.

@@ -35,6 +35,7 @@ pub fn estimate(broker: &Broker, context: &RequestContext) -> Result<usize, Conn
     }
     let (element_bytes, copies) = match context.api {
         Api::Produce => (limits::ELEMENT_BYTES, 0),
+        Api::Fetch | Api::ShareFetch => (limits::FETCH_ELEMENT_BYTES, limits::REQUEST_COPIES),
         api if api.effect() == Effect::ChangesMetadata => (limits::CHANGE_ELEMENT_BYTES, limits::CHANGE_REQUEST_COPIES),
         _ => (limits::ELEMENT_BYTES, limits::REQUEST_COPIES),
     };

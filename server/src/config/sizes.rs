@@ -35,8 +35,37 @@ fn parse_large_size(flag: &str, text: &str) -> Result<u64, String> {
     parse_size_flag(flag, text, MIN_UNITLESS_SIZE, ["MiB", "GiB"])
 }
 
-pub(super) fn parse_memory(text: &str) -> Result<u64, String> {
-    parse_large_size("--memory", text).map_err(|reason| format!("{reason}."))
+/// The value of `--memory`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemorySize {
+    /// A size in bytes.
+    Bytes(u64),
+    /// A percentage of the memory of the machine or cgroup, from 1 to [`MAX_MEMORY_PERCENT`].
+    Percent(u64),
+}
+
+/// The largest part of the available memory that `--memory` can take without the risk of an OOM kill, in percent.
+pub const MAX_MEMORY_PERCENT: u64 = 90;
+
+impl MemorySize {
+    /// Returns the size in bytes if the process may use `available` bytes.
+    pub fn bytes(self, available: u64) -> u64 {
+        match self {
+            MemorySize::Bytes(bytes) => bytes,
+            MemorySize::Percent(percent) => available / 100 * percent,
+        }
+    }
+}
+
+pub(super) fn parse_memory(text: &str) -> Result<MemorySize, String> {
+    let Some(percent) = text.trim().strip_suffix('%') else {
+        let bytes = parse_large_size("--memory", text).map(MemorySize::Bytes);
+        return bytes.map_err(|reason| format!("{reason}; or give a percentage of the available memory, such as 75%."));
+    };
+    let percent = percent.trim().parse().ok().filter(|percent| (1..=MAX_MEMORY_PERCENT).contains(percent));
+    percent
+        .map(MemorySize::Percent)
+        .ok_or_else(|| format!("--memory {text} is not between 1% and {MAX_MEMORY_PERCENT}%."))
 }
 
 pub(super) fn parse_journal(text: &str) -> Result<u64, String> {

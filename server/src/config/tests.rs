@@ -148,7 +148,10 @@ fn invalid_flags_are_rejected_with_a_remedy() {
          or give a percentage of the filesystem, such as 90%."
     );
     assert_eq!(
-        settings(&["--memory", "536870912"], None).expect("a large size needs no unit").memory_bytes,
+        settings(&["--memory", "536870912"], None)
+            .expect("a large size needs no unit")
+            .memory
+            .map(|size| size.bytes(0)),
         Some(512 << 20)
     );
     let open = ["--listen", "0.0.0.0:9092", "--insecure", "--advertise", "b1:9093"];
@@ -260,7 +263,9 @@ fn parses_sizes() {
     for (text, size) in [("512", 512), ("4k", 4096), ("512MiB", 512 << 20), ("8 GiB", 8 << 30), ("1T", 1 << 40)] {
         assert_eq!(parse_size(text), Some(size), "{text}");
     }
-    assert_eq!(parse_memory("1.5GB"), Ok(3 << 29));
+    assert_eq!(parse_memory("1.5GB"), Ok(MemorySize::Bytes(3 << 29)));
+    assert_eq!(parse_memory("75%").map(|size| size.bytes(2_000)), Ok(1_500));
+    assert!(parse_memory("95%").is_err_and(|message| message.contains("between 1% and 90%")));
     for bad in ["", "GiB", "1,5GiB", "-1", "99999999999T", "1x", "184467440737095516155e-1B"] {
         assert_eq!(parse_size(bad), None, "{bad}");
     }

@@ -6,14 +6,12 @@ use std::path::Path;
 use super::devices::{self, Device, Irq};
 use super::mounts::{self, Mount};
 use super::{Host, cgroup, cpus, kernel, tuning};
-use crate::config::{Settings, check_descriptors, check_memory};
+use crate::config::{MAX_MEMORY_PERCENT, Settings, check_descriptors, check_memory};
 use crate::cores::{CoreList, CorePlan};
 use crate::sizing;
 
 /// The lowest limit on open files that passes. About half of the limit is available for connections.
 const MIN_DESCRIPTORS: usize = 10_000;
-/// The largest share of the available memory, in percent, that passes as `--memory`.
-const MAX_MEMORY_PERCENT: u64 = 90;
 const APPLY: &str = "run corelog tune --apply";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,7 +152,7 @@ fn cpu_quota(host: &Host, cores: &CorePlan) -> Outcome {
 
 fn memory(host: &Host, settings: &Settings, cores: &CorePlan) -> Outcome {
     let (available, shards) = (cgroup::available_memory(host)?, cores.shards.len().max(1) as u64);
-    let bytes = settings.memory_bytes.unwrap_or_else(|| sizing::default_memory(available, shards));
+    let bytes = settings.memory.map_or_else(|| sizing::default_memory(available, shards), |size| size.bytes(available));
     let usage = format!("--memory is {}MiB of the available {}MiB", bytes >> 20, available >> 20);
     let max = available / 100 * MAX_MEMORY_PERCENT;
     match check_memory(bytes, shards, available) {

@@ -47,8 +47,8 @@ pub fn core_plan(host: &Host, topology: &Topology, settings: &Settings) -> Resul
 /// Removes the shards that the node's role or, without `--cores`, a limit rules out. Returns a message about the limit.
 pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, plan: &mut CorePlan) -> Option<String> {
     plan.shards.retain(|_| settings.is_broker);
-    let default_memory = || cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY) / 2;
-    let memory_bytes = settings.memory_bytes.unwrap_or_else(default_memory);
+    let available = cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY);
+    let memory_bytes = settings.memory.map_or(available / 2, |size| size.bytes(available));
     let (max, setting) =
         sizing::max_default_shards(memory_bytes, host.descriptors, cgroup::cpu_quota(host), settings.cluster.is_some());
     if settings.is_dev && settings.cores.is_none() {

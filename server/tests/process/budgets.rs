@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use engine::protocol::messages::ProduceResponse;
+use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use engine::protocol::messages::{FetchRequest, FetchResponse, ProduceResponse};
 use engine::protocol::{ApiKey, Decoder, Message, ResponseHeader};
 use engine::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder};
-use crate::client::{Client, produce_request};
+use crate::client::{Client, TOPIC, produce_request};
 use crate::metrics::{get, http_address};
 
 const VERSION: i16 = 12;
@@ -36,9 +37,14 @@ pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTr
 }
 
 fn start(folder: &Folder) -> Broker {
-    let cpu = engine::io::linux::inherited_cpus()[0];
+    start_with(folder, 2, "512MiB", "128MiB")
+}
+
+fn start_with(folder: &Folder, shards: usize, memory: &str, journal: &str) -> Broker {
+    let cores = vec![engine::io::linux::inherited_cpus()[0].to_string(); shards].join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
-    command.args(["--cores", &format!("{cpu},{cpu}"), "--memory", "512MiB", "--journal", "128MiB"]);
+    command.args(["--cores", &cores, "--memory", memory]);
+    command.args(Some(["--journal", journal]).filter(|_| !journal.is_empty()).iter().flatten());
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
     Broker::spawn(folder, &mut command).expect("the broker starts")
 }
@@ -81,6 +87,63 @@ fn small_requests_stay_within_their_budgets() {
     for (name, budget) in [("Allocations", 1.0), ("ClockReads", 1.0), ("Messages", 0.1)] {
         let cost = periods.iter().map(|costs| costs[name]).fold(f64::INFINITY, f64::min);
         assert!(cost > 0.0 && cost <= budget, "{name}: {cost:.2} per request, with a budget of {budget}");
+    }
+}
+
+/// A consumer follows 960 partitions on 32 shards, and waits for each batch. The costs of producing are deducted.
+#[test]
+fn delivered_batch_stays_within_its_budgets() {
+    const PARTITIONS: i32 = 960;
+    const BATCHES: usize = 64;
+    let folder = Folder::new("budgets-fetch");
+    let broker = start_with(&folder, 32, "2GiB", "");
+    let [mut producer, mut consumer] = [(); 2].map(|()| Client::connect(broker.address).expect("the broker listens"));
+    assert_eq!(producer.create_partitioned_topic(PARTITIONS).expect("the broker responds"), 0);
+    let mut ends = vec![0; PARTITIONS as usize];
+    let mut produce = |ends: &mut [i64]| {
+        producer.partition = (producer.partition + 1) % BATCHES as i32;
+        assert_eq!(producer.produce(b"value").expect("the broker responds").0, 0);
+        ends[producer.partition as usize] += 1;
+        producer.partition
+    };
+    // Periodic work adds to the counts when the machine is slow, so the cheapest of several periods is compared.
+    let cheapest = |round: &mut dyn FnMut()| {
+        let periods = [(); 5].map(|()| measure(&[broker.log()], BATCHES, || (0..BATCHES).for_each(|_| round())));
+        move |name: &str| periods.iter().map(|costs| costs[name]).fold(f64::INFINITY, f64::min)
+    };
+    let producing = cheapest(&mut || _ = produce(&mut ends));
+
+    let listing = |ends: &[i64], partitions: std::ops::Range<i32>| {
+        let partition = |partition: i32| FetchPartition {
+            partition,
+            fetch_offset: ends[partition as usize],
+            partition_max_bytes: 1 << 20,
+            ..Default::default()
+        };
+        vec![FetchTopic { topic: TOPIC.into(), partitions: partitions.map(partition).collect(), ..Default::default() }]
+    };
+    for (has_session, max_allocations) in [(true, 45.0), (false, 90.0)] {
+        let topics = listing(&ends, 0..PARTITIONS);
+        let session_epoch = if has_session { 0 } else { -1 };
+        let mut request =
+            FetchRequest { session_epoch, min_bytes: 1, max_bytes: 1 << 20, topics, ..Default::default() };
+        let session_id = |response: FetchResponse<'_>| response.session_id;
+        request.session_id = consumer.request(&request, VERSION, session_id).expect("the broker responds");
+        request.max_wait_ms = 20_000;
+        let delivering = cheapest(&mut || {
+            request.session_epoch += i32::from(has_session);
+            let frame = consumer.frame(&request, VERSION);
+            consumer.send(&frame).expect("the socket has space");
+            let partition = produce(&mut ends);
+            let frame = consumer.receive().expect("the broker responds").expect("the connection stays open");
+            assert!(frame.windows(5).any(|bytes| bytes == b"value"), "the response must have the record");
+            request.topics = listing(&ends, if has_session { partition..partition + 1 } else { 0..PARTITIONS });
+        });
+        for (name, budget) in [("Allocations", max_allocations), ("Messages", 4.0)] {
+            let cost = delivering(name) - producing(name);
+            println!("session {has_session}, {name}: {cost:.2}");
+            assert!(cost > 0.0 && cost <= budget, "{name}: {cost:.2} per delivered batch, with a budget of {budget}");
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use engine::protocol::{ErrorCode, Uuid};
 use testkit::TestRng;
 
 use crate::connection::{Connection, ConnectionLost};
-use crate::{consumer, producer};
+use crate::{consumer, producer, subscriber};
 
 /// The topic that is repeatedly deleted and recreated under load.
 pub(crate) const CHURN: &str = "churn";
@@ -159,6 +159,10 @@ impl Clients {
         }
         for number in 0..load.consumers {
             self.run(io, move |clients, io| consumer::consume(clients, io, number as u64));
+        }
+        if self.seed.is_multiple_of(2) {
+            let rng = TestRng::new(self.seed, u64::MAX);
+            self.run(io, |clients, io| subscriber::subscribe(io, clients.address, rng, move || clients.is_stopping()));
         }
     }
 

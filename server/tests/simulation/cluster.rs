@@ -463,21 +463,23 @@ impl Broker {
             Memory::Purgatory,
         ];
         let cores = self.stats();
-        cores.iter().find_map(|core| {
+        let request_leak = cores.iter().find_map(|core| {
             let held = |class: Memory| {
                 usize::try_from(core.memory[class as usize].get()).expect("memory usage is not negative")
             };
             if core.waiting.get() > 0 {
                 return Some(format!("{} requests are still waiting on an idle broker", core.waiting.get()));
             }
-            if let Some(class) = request_classes.into_iter().find(|class| held(*class) > 0) {
-                return Some(format!("{class:?} still holds {} bytes on an idle broker", held(class)));
-            }
-            let (tail, undrained) = (held(Memory::TailCache), held(Memory::Undrained));
-            // A pinned buffer is at least half full of undrained data.
-            let pinned = 2 * undrained;
-            (tail > kept + pinned).then(|| format!("the tail cache holds {tail} bytes of {kept}, with {pinned} pinned"))
-        })
+            let class = request_classes.into_iter().find(|class| held(*class) > 0)?;
+            Some(format!("{class:?} still holds {} bytes on an idle broker", held(class)))
+        });
+        // The shards lend each other their cache.
+        let kept = (kept * cores.iter().filter(|core| core.dirs.journal.get().is_some()).count()) as i64;
+        let tail = self.tail_bytes();
+        // A pinned buffer is at least half full of undrained data.
+        let pinned: i64 = cores.iter().map(|core| 2 * core.memory[Memory::Undrained as usize].get()).sum();
+        let tail_leak = || format!("the tail cache holds {tail} bytes of {kept}, with {pinned} pinned");
+        request_leak.or_else(|| (tail > kept + pinned).then(tail_leak))
     }
 
     /// Returns the bytes in use per memory class, omitting empty classes and those used by logs.

@@ -48,6 +48,7 @@ mod secured;
 mod seed;
 mod shared;
 mod sole_member;
+mod subscriber;
 mod transactions;
 mod uneven;
 mod wire;

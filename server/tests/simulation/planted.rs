@@ -42,8 +42,7 @@ const FULL_DISK_BUGS: [Bug; 3] =
     [Bug::StartKeepsNoReserve, Bug::InterruptedStartCounts, Bug::BackpressureBeforeDecision];
 
 /// Bugs that need the abusive clients or topic deletions of the uneven-load tests.
-const UNEVEN_LOAD_BUGS: [Bug; 8] = [
-    Bug::WaiterOutlivesFetch,
+const UNEVEN_LOAD_BUGS: [Bug; 7] = [
     Bug::RemovedTopicKeepsTail,
     Bug::LongWorkNeverYields,
     Bug::ReservedByAnnouncement,
@@ -227,6 +226,31 @@ fn planted_bugs_of_groups_are_found_by_scenarios() {
     assert_detected(&[
         (Bug::LargeRecordReloads, groups::oversized_group_record_fails_sync_group, "right: -1"),
         (Bug::AddedSharePartitionStartsAtEnd, starts::an_added_partition_starts_at_its_first_record, "(1, 0, 4, 1)"),
+    ]);
+}
+
+#[test]
+fn planted_lost_wake_ups_are_found_by_scenarios() {
+    use crate::replicated::subscriptions as cluster;
+    use crate::wire::{share_groups, subscriptions as single};
+    const LOST: &str = "lost wake-up";
+    assert_detected(&[
+        (Bug::LostMarkOfHighWatermark, single::fetch_sees_acknowledged_records_at_once, LOST),
+        (Bug::LostMarkOfHiddenRecords, single::committed_reader_sees_the_high_watermark_of_an_open_transaction, LOST),
+        (Bug::LostMarkOfLogStart, single::fetch_sees_a_new_log_start, LOST),
+        (Bug::LostMarkOfRemoteStart, single::fetch_sees_a_deletion_in_the_remote_tier, LOST),
+        (Bug::LostMarkOfTruncation, single::fetch_sees_a_truncation, LOST),
+        (Bug::LostMarkOfMetadata, single::fetch_sees_a_new_acl, LOST),
+        (Bug::LostMarkOfWithheldRecords, single::withheld_records_arrive_without_a_further_change, LOST),
+        (Bug::LostMarkOfLeaderChange, cluster::idle_consumer_learns_of_a_new_leader, LOST),
+        (Bug::LostMarkOfLeaseExpiry, cluster::idle_consumer_learns_that_the_lease_has_expired, LOST),
+        (Bug::LostMarkOfReleasedRecords, share_groups::idle_member_receives_records_that_another_member_releases, LOST),
+        (Bug::WaiterOutlivesFetch, single::watchers_end_with_their_session_or_connection, "watchers are left"),
+        (
+            Bug::VerificationOutlivesTransaction,
+            single::only_the_first_batch_of_each_transaction_is_verified,
+            "verified",
+        ),
     ]);
 }
 

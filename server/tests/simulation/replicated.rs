@@ -23,6 +23,7 @@ mod scripted;
 pub(crate) mod sharing;
 pub(crate) mod slots;
 mod stalls;
+pub(crate) mod subscriptions;
 pub(crate) mod tiered;
 pub(crate) mod unsafe_recovery;
 mod versions;

@@ -11,20 +11,30 @@
 //! Invariant: a session holds the same partitions as the client's view of it, in serving order. A partition that
 //! returned records moves to the end, so that none starves under a byte limit.
 //!
+//! A session is a standing [`subscription`]: a fetch examines only the partitions that the request or a [`watch`] has
+//! marked. The fetch holds the session's partitions from [`FetchSessions::begin`] until [`FetchSessions::finish`].
+//!
 //! Sessions are only an optimization: a client that loses one sends a full request. This module does not read partition
-//! state; it remembers the offsets last sent to each client. `crate::node::fetch_sessions` finds the core that holds
-//! a session.
+//! state. `crate::node::fetch_sessions` finds the core that holds a session.
+
+mod partitions;
+pub mod subscription;
+pub mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::io::Instant;
-use crate::limits::FETCH_SESSION_PARTITION_BYTES;
 use crate::memory::{Class, MemoryBudget, Reservation};
-use crate::protocol::{ErrorCode, Uuid};
+use crate::protocol::ErrorCode;
 use crate::stats::CoreStats;
 use crate::stats::limits::Limit;
+pub use partitions::{
+    FetchEntry, FetchParams, FetchPartitions, FetchResultSummary, Observation, PartitionKey, PartitionOffsets,
+    ReadMode, Requested, TopicKey,
+};
+use watch::Slot;
 
 /// The session id that means "no session". It tells the client to keep sending full requests.
 pub const NO_SESSION: i32 = 0;
@@ -32,51 +42,6 @@ pub const NO_SESSION: i32 = 0;
 pub(crate) const FIRST_EPOCH: i32 = 0;
 /// The session epoch with which a Fetch request closes its fetch session or asks not to use one.
 pub const LAST_EPOCH: i32 = -1;
-
-/// Identifies a topic by name (up to Fetch v12) or by id (from v13). A session never mixes the two.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TopicKey {
-    /// The topic name.
-    Name(Arc<str>),
-    /// The topic id.
-    Id(Uuid),
-}
-
-/// A partition as identified in a Fetch request.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PartitionKey {
-    /// The topic's name or id.
-    pub topic: TopicKey,
-    /// The partition's index.
-    pub partition: i32,
-}
-
-impl PartitionKey {
-    /// Returns the estimated bytes of memory that this partition takes in a fetch session.
-    ///
-    /// The estimate includes the whole topic name. A topic's partitions share one copy of the name, but a single
-    /// partition is enough to keep it allocated.
-    fn bytes(&self) -> usize {
-        let name = match &self.topic {
-            TopicKey::Name(name) => name.len(),
-            TopicKey::Id(_) => 0,
-        };
-        FETCH_SESSION_PARTITION_BYTES + name
-    }
-}
-
-/// A client's fetch parameters for one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FetchParams {
-    /// The offset to fetch from.
-    pub offset: i64,
-    /// Maximum bytes to return for this partition.
-    pub max_bytes: i32,
-    /// The current leader epoch known to the client, or −1.
-    pub current_leader_epoch: i32,
-    /// The leader epoch of the last record that the client fetched, or −1.
-    pub last_fetched_epoch: i32,
-}
 
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +52,8 @@ pub struct FetchSessionRequest {
     pub epoch: i32,
     /// Whether topics are named by id (v13 and later).
     pub by_id: bool,
+    /// The parameters that apply to all partitions.
+    pub mode: ReadMode,
     /// The partitions listed in the Fetch request. A full request lists all partitions to fetch; an incremental one
     /// lists only those that were added or changed.
     pub requested: Vec<(PartitionKey, FetchParams)>,
@@ -101,55 +68,63 @@ impl FetchSessionRequest {
     }
 }
 
-/// A Fetch request in progress, with the full list of partitions to read. For an incremental request, that list comes
-/// from its fetch session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A Fetch request in progress.
+#[derive(Debug)]
 pub struct Fetch {
-    /// All partitions to read, in the order in which they fill the response.
-    pub requested: Vec<(PartitionKey, FetchParams)>,
+    /// The partitions of the request or of its session. All partitions of a full request are marked.
+    pub partitions: FetchPartitions,
     kind: Kind,
 }
 
 impl Fetch {
+    /// Begins a full request. `previous` holds the partitions of an earlier full request on the same connection, if any.
+    /// Those that have not changed since then need no read.
+    pub fn full(request: FetchSessionRequest, mut previous: FetchPartitions) -> Fetch {
+        assert!(request.is_full(), "an incremental request must begin in its session");
+        // A request is charged by its own size, so it must not keep the memory of a much larger one.
+        if previous.subscription.capacity() > 4 * (request.requested.len() + 4) {
+            previous = FetchPartitions::default();
+        }
+        previous.set_mode(request.mode);
+        previous.replace(request.requested);
+        let kind = if request.epoch == FIRST_EPOCH { Kind::Full { by_id: request.by_id } } else { Kind::Sessionless };
+        Fetch { partitions: previous, kind }
+    }
+
     /// Returns the id of the session that an incremental request uses, or `NO_SESSION` for a full request.
     pub fn session_id(&self) -> i32 {
         match self.kind {
-            Kind::Incremental { session_id } => session_id,
+            Kind::Incremental { session_id, .. } => session_id,
             Kind::Sessionless | Kind::Full { .. } => NO_SESSION,
         }
     }
+
+    /// Records the final result of a marked partition. Returns true if the response includes the partition. Must be
+    /// called in the order of the response.
+    pub fn record_result(&mut self, slot: Slot, result: &FetchResultSummary) -> bool {
+        let is_news = self.partitions.record_result(slot, result);
+        let is_incremental = matches!(self.kind, Kind::Incremental { .. });
+        if is_incremental && result.bytes > 0 {
+            self.partitions.subscription.move_to_end(slot);
+        }
+        is_news || !is_incremental
+    }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 enum Kind {
     Sessionless,
     Full { by_id: bool },
-    Incremental { session_id: i32 },
+    Incremental { session_id: i32, serial: u64 },
 }
 
-/// A summary of one partition's fetch result, used to decide whether an incremental response includes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FetchResultSummary {
-    /// The partition's error.
-    pub error: ErrorCode,
-    /// The partition's high watermark.
-    pub high_watermark: i64,
-    /// The partition's log start offset.
-    pub log_start_offset: i64,
-    /// The size of the records returned for the partition, in bytes.
-    pub bytes: usize,
-    /// Whether an incremental Fetch response must include the partition even if it has no new records or offsets. True
-    /// when there is a diverging epoch or a preferred read replica to report.
-    pub must_include: bool,
-}
-
-/// The session id and the set of partitions to put in a Fetch response.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FetchSessionResponse {
-    /// The session id for the client's next request, or `NO_SESSION`.
-    pub session_id: i32,
-    /// For each entry of [`Fetch::requested`], whether the response includes that partition.
-    pub included: Vec<bool>,
+/// The outcome of [`FetchSessions::finish`].
+#[derive(Debug)]
+pub enum Finished {
+    /// The client's next request continues the session with this id.
+    InSession(i32),
+    /// The client has no session. The partitions can serve its next full request.
+    Sessionless(FetchPartitions),
 }
 
 /// An operation on a session that another core's `FetchSessions` holds. Each variant calls the method of its name.
@@ -157,10 +132,12 @@ pub struct FetchSessionResponse {
 pub enum SessionCall {
     /// Asks for the memory of the session with this id.
     BytesOf(i32),
-    /// Applies the request of this principal.
+    /// Closes this principal's session with this id.
+    Close(String, i32),
+    /// Applies an incremental request of this principal.
     Begin(String, FetchSessionRequest),
-    /// Completes an incremental request of this principal with its results.
-    Finish(String, Fetch, Vec<FetchResultSummary>),
+    /// Completes an incremental request of this principal.
+    Finish(String, Fetch),
 }
 
 /// The result of the [`SessionCall`] of the same name.
@@ -168,10 +145,12 @@ pub enum SessionCall {
 pub enum SessionReply {
     /// The session's memory in bytes.
     BytesOf(usize),
+    /// The session no longer exists.
+    Closed,
     /// The partitions to read, or the error of the response.
-    Begin(Result<Fetch, ErrorCode>),
-    /// The partitions to include in the response.
-    Finish(FetchSessionResponse),
+    Begin(Result<Box<Fetch>, ErrorCode>),
+    /// The session has its partitions again.
+    Finished,
 }
 
 /// One core's cache of fetch sessions, limited in count and memory.
@@ -184,6 +163,7 @@ pub struct FetchSessions {
     /// - The existing session is older than this and has fewer partitions than the new one.
     eviction: Duration,
     sessions: BTreeMap<i32, Session>,
+    last_serial: u64,
     stats: Arc<CoreStats>,
 }
 
@@ -196,24 +176,19 @@ struct Session {
     next_epoch: i32,
     created: Instant,
     last_used: Instant,
-    /// The session's partitions, keyed by their position in the order in which a fetch reads them.
-    by_position: BTreeMap<u64, (PartitionKey, CachedPartition)>,
-    positions: BTreeMap<PartitionKey, u64>,
-    next_position: u64,
-}
-
-#[derive(Clone, Copy)]
-struct CachedPartition {
-    requested: FetchParams,
-    sent_high_watermark: i64,
-    sent_log_start_offset: i64,
+    /// Distinguishes the session from a later one with the same id.
+    serial: u64,
+    /// The number of partitions.
+    size: usize,
+    /// `None` while a fetch has the partitions.
+    partitions: Option<FetchPartitions>,
 }
 
 impl FetchSessions {
     /// Creates a cache of up to `slots` fetch sessions (`max.incremental.fetch.session.cache.slots`). The sessions must
     /// also fit in `memory`, the core's memory budget. `eviction` is how long a session is protected from eviction.
     pub fn new(slots: usize, eviction: Duration, memory: MemoryBudget, stats: Arc<CoreStats>) -> FetchSessions {
-        FetchSessions { slots, memory, eviction, sessions: BTreeMap::new(), stats }
+        FetchSessions { slots, memory, eviction, sessions: BTreeMap::new(), last_serial: 0, stats }
     }
 
     /// Publishes the use of the cache. Idle sessions do not count, because any new session may replace them.
@@ -242,15 +217,29 @@ impl FetchSessions {
     pub fn serve(&mut self, now: Instant, call: SessionCall) -> SessionReply {
         match call {
             SessionCall::BytesOf(id) => SessionReply::BytesOf(self.bytes_of(id)),
-            SessionCall::Begin(principal, request) => SessionReply::Begin(self.begin(now, &principal, request)),
-            SessionCall::Finish(principal, fetch, results) => {
+            SessionCall::Close(principal, id) => {
+                self.close(&principal, id);
+                SessionReply::Closed
+            }
+            SessionCall::Begin(principal, request) => {
+                SessionReply::Begin(self.begin(now, &principal, request).map(Box::new))
+            }
+            SessionCall::Finish(principal, fetch) => {
                 let new_id = || unreachable!("a full request opens its session on the core of its connection");
-                SessionReply::Finish(self.finish(now, &principal, &fetch, &results, new_id))
+                self.finish(now, &principal, fetch, new_id);
+                SessionReply::Finished
             }
         }
     }
 
-    /// Applies a Fetch request to its session and returns the partitions to read.
+    /// Closes session `id`, if it belongs to `principal`.
+    pub fn close(&mut self, principal: &str, id: i32) {
+        if self.sessions.get(&id).is_some_and(|session| *session.principal == *principal) {
+            self.sessions.remove(&id);
+        }
+    }
+
+    /// Applies an incremental Fetch request to its session, and lends the session's partitions to the fetch.
     ///
     /// # Errors
     /// Returns the top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
@@ -258,14 +247,6 @@ impl FetchSessions {
     pub fn begin(&mut self, now: Instant, principal: &str, request: FetchSessionRequest) -> Result<Fetch, ErrorCode> {
         let id = request.session_id;
         let own = self.sessions.get_mut(&id).filter(|session| *session.principal == *principal);
-        if request.is_full() {
-            if own.is_some() {
-                self.sessions.remove(&id);
-            }
-            let full = request.epoch == FIRST_EPOCH;
-            let kind = if full { Kind::Full { by_id: request.by_id } } else { Kind::Sessionless };
-            return Ok(Fetch { requested: request.requested, kind });
-        }
         let session = own.ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != request.epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
@@ -273,50 +254,42 @@ impl FetchSessions {
         if session.by_id != request.by_id {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
-        let changes = !request.requested.is_empty() || !request.forgotten.is_empty();
-        session.apply_request(request.requested, &request.forgotten);
-        if changes && !session.try_resize_reservation(&self.memory) {
-            // Drop the session. The client falls back to full requests.
+        // The previous fetch is still waiting on another connection. The client falls back to a full request.
+        let Some(mut partitions) = session.partitions.take() else {
+            self.sessions.remove(&id);
+            return Err(ErrorCode::FetchSessionIdNotFound);
+        };
+        partitions.set_mode(request.mode);
+        partitions.update(request.requested, &request.forgotten);
+        if !session.try_resize_reservation(partitions.bytes(), &self.memory) {
             self.stats.limits[Limit::FetchSessionBytes].count_reached(1);
             self.sessions.remove(&id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
         session.next_epoch = next_epoch(session.next_epoch);
         session.last_used = now;
-        if session.by_position.is_empty() {
+        session.size = partitions.subscription.len();
+        if session.size == 0 {
             self.sessions.remove(&id);
-            return Ok(Fetch { requested: Vec::new(), kind: Kind::Sessionless });
+            return Ok(Fetch { partitions, kind: Kind::Sessionless });
         }
-        let requested = session.by_position.values().map(|(key, cached)| (key.clone(), cached.requested)).collect();
-        Ok(Fetch { requested, kind: Kind::Incremental { session_id: id } })
+        Ok(Fetch { partitions, kind: Kind::Incremental { session_id: id, serial: session.serial } })
     }
 
-    /// Creates or updates the fetch session after the partitions have been read, and decides which of them the response
-    /// includes. `results` has one entry per partition of `fetch`. `random` generates session ids.
-    ///
-    /// # Panics
-    /// If `results` does not have one entry per partition.
-    pub fn finish(
-        &mut self,
-        now: Instant,
-        principal: &str,
-        fetch: &Fetch,
-        results: &[FetchResultSummary],
-        random: impl FnMut() -> u64,
-    ) -> FetchSessionResponse {
-        assert_eq!(fetch.requested.len(), results.len(), "a fetch has one result per partition");
-        match fetch.kind {
-            Kind::Sessionless => FetchSessionResponse { session_id: NO_SESSION, included: vec![true; results.len()] },
-            Kind::Full { by_id } => {
-                let session_id = self.open(now, principal, by_id, fetch, results, random);
-                FetchSessionResponse { session_id, included: vec![true; results.len()] }
-            }
-            Kind::Incremental { session_id } => {
-                let update = |session: &mut Session| session.select_changed(&fetch.requested, results);
-                // The session may have been evicted while the fetch waited. The response then includes all partitions,
-                // and the client's next request fails with FETCH_SESSION_ID_NOT_FOUND.
-                let included = self.sessions.get_mut(&session_id).map(update);
-                FetchSessionResponse { session_id, included: included.unwrap_or_else(|| vec![true; results.len()]) }
+    /// Returns the partitions of `fetch` to its session, or opens a session for them. `random` generates session ids.
+    pub fn finish(&mut self, now: Instant, principal: &str, fetch: Fetch, random: impl FnMut() -> u64) -> Finished {
+        let Fetch { mut partitions, kind } = fetch;
+        partitions.unmark_finished();
+        match kind {
+            Kind::Sessionless => Finished::Sessionless(partitions),
+            Kind::Full { by_id } => self.open(now, principal, by_id, partitions, random),
+            Kind::Incremental { session_id, serial } => {
+                // The session may have been evicted while the fetch waited. The client's next request then fails with
+                // FETCH_SESSION_ID_NOT_FOUND.
+                if let Some(session) = self.sessions.get_mut(&session_id).filter(|session| session.serial == serial) {
+                    session.partitions = Some(partitions);
+                }
+                Finished::InSession(session_id)
             }
         }
     }
@@ -326,25 +299,33 @@ impl FetchSessions {
         now: Instant,
         principal: &str,
         by_id: bool,
-        fetch: &Fetch,
-        results: &[FetchResultSummary],
+        mut partitions: FetchPartitions,
         random: impl FnMut() -> u64,
-    ) -> i32 {
-        if fetch.requested.is_empty() || !self.ensure_slot(now, fetch.requested.len()) {
-            return NO_SESSION;
+    ) -> Finished {
+        partitions.merge_duplicates();
+        let size = partitions.subscription.len();
+        if size == 0 || !self.ensure_slot(now, size) {
+            return Finished::Sessionless(partitions);
         }
-        let bytes = fetch.requested.iter().map(|(key, _)| key.bytes()).sum();
-        let Some(reservation) = self.reserve(now, bytes) else {
+        let Some(reservation) = self.reserve(now, partitions.bytes()) else {
             self.stats.limits[Limit::FetchSessionBytes].count_reached(1);
-            return NO_SESSION;
+            return Finished::Sessionless(partitions);
         };
-        let mut session = Session::new(now, principal.into(), by_id, reservation);
-        for ((key, requested), results) in fetch.requested.iter().zip(results) {
-            session.add(key.clone(), CachedPartition::from_result(*requested, results));
-        }
+        self.last_serial += 1;
+        let session = Session {
+            reservation,
+            principal: principal.into(),
+            by_id,
+            next_epoch: next_epoch(FIRST_EPOCH),
+            created: now,
+            last_used: now,
+            serial: self.last_serial,
+            size,
+            partitions: Some(partitions),
+        };
         let id = self.free_id(random);
         self.sessions.insert(id, session);
-        id
+        Finished::InSession(id)
     }
 
     /// Reserves memory for a new fetch session, evicting idle sessions if necessary. Returns `None` if there is still
@@ -388,8 +369,7 @@ impl FetchSessions {
         }
         let old = || {
             let old = self.sessions.iter().filter(|(_, session)| now.since(session.created) > self.eviction);
-            old.min_by_key(|(id, session)| (session.by_position.len(), **id))
-                .filter(|(_, session)| session.by_position.len() < size)
+            old.min_by_key(|(id, session)| (session.size, **id)).filter(|(_, session)| session.size < size)
         };
         let Some(id) = idle.or_else(old).map(|(id, _)| *id) else { return false };
         self.sessions.remove(&id);
@@ -398,106 +378,14 @@ impl FetchSessions {
 }
 
 impl Session {
-    fn new(now: Instant, principal: Box<str>, by_id: bool, reservation: Reservation) -> Session {
-        let (by_position, positions) = (BTreeMap::new(), BTreeMap::new());
-        Session {
-            reservation,
-            principal,
-            by_id,
-            next_epoch: next_epoch(FIRST_EPOCH),
-            created: now,
-            last_used: now,
-            by_position,
-            positions,
-            next_position: 0,
-        }
-    }
-
-    fn add(&mut self, key: PartitionKey, cached: CachedPartition) {
-        if let Some(position) = self.positions.get(&key) {
-            self.by_position.insert(*position, (key, cached));
-            return;
-        }
-        self.positions.insert(key.clone(), self.next_position);
-        self.by_position.insert(self.next_position, (key, cached));
-        self.next_position += 1;
-    }
-
-    /// Adjusts the memory reserved for the session to fit its current partitions. Returns false if memory is exhausted.
-    fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
-        let bytes: usize = self.positions.keys().map(PartitionKey::bytes).sum();
+    /// Changes the memory reserved for the session to `bytes`. Returns false if memory is exhausted.
+    fn try_resize_reservation(&mut self, bytes: usize, memory: &MemoryBudget) -> bool {
         let more = bytes.saturating_sub(self.reservation.bytes());
         if more > 0 {
             return memory.available(Class::FetchSessions) >= more && self.reservation.try_grow(more);
         }
         self.reservation.shrink_to(bytes);
         true
-    }
-
-    fn remove(&mut self, key: &PartitionKey) -> Option<CachedPartition> {
-        let position = self.positions.remove(key)?;
-        self.by_position.remove(&position).map(|(_, cached)| cached)
-    }
-
-    fn apply_request(&mut self, requested: Vec<(PartitionKey, FetchParams)>, forgotten: &[PartitionKey]) {
-        for (key, requested) in requested {
-            let known = self.positions.get(&key).and_then(|position| self.by_position.get_mut(position));
-            match known {
-                Some((_, cached)) => cached.requested = requested,
-                None => {
-                    self.add(key, CachedPartition { requested, sent_high_watermark: -1, sent_log_start_offset: -1 })
-                }
-            }
-        }
-        for key in forgotten {
-            self.remove(key);
-        }
-    }
-
-    /// Returns, for each partition, whether the incremental Fetch response must include it.
-    ///
-    /// Also moves partitions that returned records to the end of the session's read order, so that they cannot starve
-    /// the others.
-    fn select_changed(
-        &mut self,
-        requested: &[(PartitionKey, FetchParams)],
-        results: &[FetchResultSummary],
-    ) -> Vec<bool> {
-        let mut included = Vec::with_capacity(results.len());
-        for ((key, _), results) in requested.iter().zip(results) {
-            let cached = self
-                .positions
-                .get(key)
-                .and_then(|position| self.by_position.get_mut(position))
-                .map(|(_, cached)| cached);
-            included.push(cached.is_none_or(|cached| cached.update(results)));
-            if results.bytes > 0
-                && let Some(cached) = self.remove(key)
-            {
-                self.add(key.clone(), cached);
-            }
-        }
-        included
-    }
-}
-
-impl CachedPartition {
-    fn from_result(requested: FetchParams, result: &FetchResultSummary) -> CachedPartition {
-        let mut cached = CachedPartition { requested, sent_high_watermark: -1, sent_log_start_offset: -1 };
-        cached.update(result);
-        cached
-    }
-
-    /// Remembers the high watermark and log start offset being sent to the client. Returns true if the incremental
-    /// response must include the partition.
-    fn update(&mut self, result: &FetchResultSummary) -> bool {
-        let moved =
-            self.sent_high_watermark != result.high_watermark || self.sent_log_start_offset != result.log_start_offset;
-        let failed = result.error != ErrorCode::None;
-        self.sent_log_start_offset = result.log_start_offset;
-        // After an error, include the partition once more when the error clears.
-        self.sent_high_watermark = if failed { -1 } else { result.high_watermark };
-        moved || failed || result.bytes > 0 || result.must_include
     }
 }
 

@@ -5,7 +5,33 @@
 //! 10 and no records.
 
 use super::*;
-use crate::limits::MIN_MEMORY_PER_CORE;
+use crate::limits::{FETCH_SESSION_PARTITION_BYTES, MIN_MEMORY_PER_CORE};
+use crate::protocol::Uuid;
+use watch::{VisibleEnd, WatchList};
+
+fn request(session_id: i32, epoch: i32, requested: Vec<(PartitionKey, FetchParams)>) -> FetchSessionRequest {
+    FetchSessionRequest { session_id, epoch, by_id: true, mode: ReadMode::default(), requested, forgotten: Vec::new() }
+}
+
+fn at_offset(offset: i64) -> FetchParams {
+    FetchParams { offset, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 }
+}
+
+fn key(partition: i32) -> PartitionKey {
+    PartitionKey { topic: TopicKey::Id(Uuid([7; 16])), partition }
+}
+
+fn session_id(finished: Finished) -> i32 {
+    if let Finished::InSession(id) = finished { id } else { NO_SESSION }
+}
+
+/// Returns the marked partitions in the order of the response.
+fn marked(fetch: &Fetch) -> Vec<Slot> {
+    let subscription = &fetch.partitions.subscription;
+    let mut slots = subscription.marked().to_vec();
+    slots.sort_by_key(|slot| subscription[*slot].position());
+    slots
+}
 
 struct Client {
     sessions: FetchSessions,
@@ -39,7 +65,7 @@ impl Client {
         let (session_id, epoch) =
             (words[3].parse().expect("the session id is a number"), words[4].parse().expect("the epoch is a number"));
         let mut session_request =
-            FetchSessionRequest { session_id, epoch, by_id: self.by_id, requested: vec![], forgotten: vec![] };
+            FetchSessionRequest { by_id: self.by_id, ..self::request(session_id, epoch, Vec::new()) };
         for word in &words[5..] {
             if let Some(added) = word.strip_prefix('+') {
                 let (partition, offset) = added.split_once('@').expect("an added partition has an offset");
@@ -50,21 +76,29 @@ impl Client {
                 session_request.forgotten.push(self.key(&word[1..]));
             }
         }
-        let fetch = match self.sessions.begin(now, self.principal, session_request) {
-            Ok(fetch) => fetch,
-            Err(error) => return format!("{error:?}"),
+        let mut fetch = if session_request.is_full() {
+            self.sessions.close(self.principal, session_id);
+            Fetch::full(session_request, FetchPartitions::default())
+        } else {
+            match self.sessions.begin(now, self.principal, session_request) {
+                Ok(fetch) => fetch,
+                Err(error) => return format!("{error:?}"),
+            }
         };
-        let summary: Vec<FetchResultSummary> =
-            fetch.requested.iter().map(|(key, _)| summary(key.partition, results)).collect();
+        // No partition gets an observation, so all stay marked.
+        let mut sent = Vec::new();
+        for slot in marked(&fetch) {
+            let entry = &fetch.partitions.subscription[slot];
+            let text = format!("{}@{}", entry.key.partition, entry.value.params.offset);
+            let result = summary(entry.key.partition, results);
+            sent.extend(fetch.record_result(slot, &result).then_some(text));
+        }
         let drawn = &mut self.drawn;
         let random = || {
             *drawn += 1;
             *drawn
         };
-        let response = self.sessions.finish(now, self.principal, &fetch, &summary, random);
-        let sent = fetch.requested.iter().zip(&response.included).filter(|(_, included)| **included);
-        let sent: Vec<String> = sent.map(|((key, wanted), _)| format!("{}@{}", key.partition, wanted.offset)).collect();
-        format!("{}: {}", response.session_id, sent.join(" "))
+        format!("{}: {}", self::session_id(self.sessions.finish(now, self.principal, fetch, random)), sent.join(" "))
     }
 
     fn play(&mut self, script: &[(&str, &str)]) {
@@ -197,33 +231,16 @@ fn memory_limit_evicts_idle_sessions() {
     let capacity = memory.limit(Class::FetchSessions) / FETCH_SESSION_PARTITION_BYTES;
     let at = |seconds: u64| Instant(seconds * 1_000_000_000);
     let wanted = |partitions: std::ops::Range<usize>| -> Vec<_> {
-        let want = FetchParams { offset: 0, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
-        let key = |partition| PartitionKey { topic: TopicKey::Id(Uuid([7; 16])), partition: partition as i32 };
-        partitions.map(|partition| (key(partition), want)).collect()
-    };
-    let summary = FetchResultSummary {
-        error: ErrorCode::None,
-        high_watermark: 0,
-        log_start_offset: 0,
-        bytes: 0,
-        must_include: false,
+        partitions.map(|partition| (key(partition as i32), at_offset(0))).collect()
     };
     let mut drawn = 0;
     let mut open = |sessions: &mut FetchSessions, now, partitions| {
-        let session_request = FetchSessionRequest {
-            session_id: 0,
-            epoch: 0,
-            by_id: true,
-            requested: wanted(0..partitions),
-            forgotten: vec![],
-        };
-        let fetch = sessions.begin(now, "User:a", session_request).expect("a full request always succeeds");
-        let summary = vec![summary; partitions];
+        let fetch = Fetch::full(request(0, 0, wanted(0..partitions)), FetchPartitions::default());
         let draw = || {
             drawn += 1;
             drawn
         };
-        sessions.finish(now, "User:a", &fetch, &summary, draw).session_id
+        session_id(sessions.finish(now, "User:a", fetch, draw))
     };
     assert_eq!(open(&mut sessions, at(0), capacity + 1), NO_SESSION, "a session larger than the budget is not created");
     let first = open(&mut sessions, at(0), capacity / 2);
@@ -232,22 +249,94 @@ fn memory_limit_evicts_idle_sessions() {
     let second = open(&mut sessions, at(60), capacity / 4);
     // The first session can grow into the remaining memory, and is closed when it exceeds it.
     let mut grow = |epoch, partitions: std::ops::Range<usize>| {
-        let wanted = wanted(partitions);
-        sessions
-            .begin(
-                at(61),
-                "User:a",
-                FetchSessionRequest { session_id: first, epoch, by_id: true, requested: wanted, forgotten: vec![] },
-            )
-            .err()
+        let fetch = sessions.begin(at(61), "User:a", request(first, epoch, wanted(partitions)));
+        fetch.map(|fetch| sessions.finish(at(61), "User:a", fetch, || 0)).err()
     };
     assert_eq!(grow(1, capacity / 2..3 * capacity / 4), None);
     assert_eq!(grow(2, capacity..capacity + capacity / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
     assert!(memory.used(Class::FetchSessions) <= capacity / 4 * FETCH_SESSION_PARTITION_BYTES);
     assert_ne!(open(&mut sessions, at(181), capacity), NO_SESSION, "the idle second session is evicted");
-    let evicted =
-        FetchSessionRequest { session_id: second, epoch: 1, by_id: true, requested: vec![], forgotten: vec![] };
+    let evicted = request(second, 1, Vec::new());
     assert_eq!(sessions.begin(at(182), "User:a", evicted).err(), Some(ErrorCode::FetchSessionIdNotFound));
     drop(sessions);
     assert_eq!(memory.used(Class::FetchSessions), 0);
+}
+
+#[test]
+fn session_keeps_the_last_parameters_of_a_repeated_partition() {
+    Client::new(10)
+        .play(&[("at 0 fetch 0 0 +0@0 +1@0 +0@5", "1: 0@0 1@0 0@5"), ("at 0 fetch 1 1 : 0=11/0 1=11/0", "1: 0@5 1@0")]);
+}
+
+/// Reads the marked partitions that need a read, all with high watermark 10. Returns their indexes.
+fn read(fetch: &mut Fetch, lists: &[WatchList]) -> Vec<i32> {
+    fetch.partitions.subscription.receive_marks();
+    let mut read = Vec::new();
+    for slot in marked(fetch) {
+        let subscription = &mut fetch.partitions.subscription;
+        let partition = subscription[slot].key.partition;
+        if subscription[slot].offsets_if_at_end(ReadMode::default()).is_none() {
+            let watch = lists[partition as usize].add(subscription.marks(), slot, false, VisibleEnd::default());
+            let offsets = Some(PartitionOffsets { high_watermark: 10, last_stable_offset: 10, log_start_offset: 0 });
+            subscription[slot].observation = Some(Observation { offsets, watch });
+            read.push(partition);
+        }
+        fetch.record_result(slot, &summary(partition, ""));
+    }
+    read
+}
+
+#[test]
+fn session_reads_only_changed_and_unfinished_partitions() {
+    let mut sessions = Client::new(10).sessions;
+    let lists: [WatchList; 3] = Default::default();
+    let now = Instant::default();
+    let requested = vec![(key(0), at_offset(10)), (key(1), at_offset(10)), (key(2), at_offset(5))];
+    let mut fetch = Fetch::full(request(0, 0, requested), FetchPartitions::default());
+    assert_eq!(read(&mut fetch, &lists), [0, 1, 2]);
+    sessions.finish(now, "User:a", fetch, || 1);
+    let mut next = |epoch, requested| {
+        let mut fetch = sessions.begin(now, "User:a", request(1, epoch, requested)).expect("the session exists");
+        let read = read(&mut fetch, &lists);
+        let examined = marked(&fetch).len();
+        sessions.finish(now, "User:a", fetch, || 0);
+        (read, examined)
+    };
+    assert_eq!(next(1, vec![]), (vec![2], 1), "a partition with unread records must stay marked");
+    assert_eq!(next(2, vec![(key(2), at_offset(10))]), (vec![], 1), "the known end needs no read");
+    assert_eq!(next(3, vec![]), (vec![], 0));
+    lists[1].mark_all();
+    assert_eq!(next(4, vec![]), (vec![1], 1));
+    let other_epoch = FetchParams { current_leader_epoch: 3, ..at_offset(10) };
+    assert_eq!(next(5, vec![(key(0), other_epoch)]), (vec![0], 1));
+    sessions.close("User:a", 1);
+    assert_eq!(lists.each_ref().map(WatchList::count), [0; 3], "the watchers must end with the session");
+}
+
+#[test]
+fn full_request_reuses_the_observations_of_the_previous_one() {
+    let mut sessions = Client::new(10).sessions;
+    let lists: [WatchList; 3] = Default::default();
+    let mut previous = FetchPartitions::default();
+    for (listed, expected) in [(&[0, 1][..], &[0, 1][..]), (&[1, 2, 0], &[2]), (&[2, 2], &[2]), (&[2], &[])] {
+        let requested = listed.iter().map(|partition| (key(*partition), at_offset(10))).collect();
+        let mut fetch = Fetch::full(request(0, LAST_EPOCH, requested), previous);
+        let keys = marked(&fetch).into_iter().map(|slot| fetch.partitions.subscription[slot].key.partition);
+        assert_eq!(keys.collect::<Vec<_>>(), listed);
+        assert_eq!(read(&mut fetch, &lists), expected);
+        let Finished::Sessionless(partitions) = sessions.finish(Instant::default(), "User:a", fetch, || 1) else {
+            panic!("the last epoch must not open a session")
+        };
+        previous = partitions;
+    }
+    assert_eq!(lists.each_ref().map(WatchList::count), [0, 0, 1]);
+    assert_eq!(previous.bytes(), FETCH_SESSION_PARTITION_BYTES);
+}
+
+#[test]
+fn name_that_no_topic_can_have_is_not_indexed() {
+    let topic = TopicKey::Name("t".repeat(32_000).into());
+    let requested = (0..3).map(|partition| (PartitionKey { topic: topic.clone(), partition }, at_offset(0))).collect();
+    let fetch = Fetch::full(request(0, LAST_EPOCH, requested), FetchPartitions::default());
+    assert_eq!(fetch.partitions.subscription.unindexed(), [0, 1, 2]);
 }

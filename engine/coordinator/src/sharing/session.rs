@@ -6,11 +6,15 @@
 //! Invariant: a session never outlives the connection that created it. Closing a session returns its partitions, so
 //! that the caller can release the member's acquired records.
 //!
+//! A ShareFetch borrows the session's [`ShareSubscription`], and examines only its marked partitions.
+//!
 //! This module does not access partition data, and knows connections only by id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::fetching::subscription::Subscription;
+use crate::fetching::watch::Watch;
 use crate::limits::SHARE_SESSION_PARTITION_BYTES;
 use crate::memory::heap::{entry_bytes, node_bytes};
 use crate::memory::{Class, MemoryBudget, Reservation};
@@ -25,6 +29,27 @@ pub const FINAL_EPOCH: i32 = -1;
 
 /// A topic id and partition index.
 pub type Key = (Uuid, i32);
+
+/// A member's partitions. One is observed while it has nothing to acquire, with the watches that report a change.
+pub type ShareSubscription = Subscription<Key, (), ShareWatches>;
+
+/// The watches of a share partition and of its log.
+#[derive(Debug)]
+pub struct ShareWatches {
+    /// True if there is nothing to acquire or to report until one of the watches reports a change.
+    pub is_at_end: bool,
+    /// The watches.
+    pub watches: [Option<Watch>; 2],
+}
+
+/// A ShareFetch in progress, with the partitions of its session.
+#[derive(Debug, Default)]
+pub struct ShareFetch {
+    /// The partitions. Those that the request lists are marked.
+    pub subscription: ShareSubscription,
+    /// Identifies the request among those of the core; 0 if the fetch has no session.
+    serial: u64,
+}
 
 /// Identifies a share session by its group and member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,13 +79,13 @@ pub struct ShareSessionRequest {
 
 /// The action to take for a ShareFetch request after checking its share session: fetch records or close the
 /// session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum ShareFetchAction {
     /// This is the share session's last request. Process the record acknowledgements that it carries, then
     /// [close](ShareSessions::close) the session.
     Final,
-    /// Fetch from these partitions, in this order.
-    Fetch(Vec<Key>),
+    /// Fetch from these partitions.
+    Fetch(ShareFetch),
 }
 
 struct Session {
@@ -74,27 +99,19 @@ struct Session {
     previous: Vec<(u64, Vec<Key>)>,
     /// The epoch expected in the next request.
     epoch: i32,
-    /// The session's partitions, keyed by their position in the order in which a fetch reads them.
-    by_position: BTreeMap<u64, Key>,
-    /// Maps each partition of the session to its position in the order in which partitions are read, and a flag. The
-    /// flag is true if the next response must list the partition even if it has no records.
-    positions: BTreeMap<Key, (u64, bool)>,
-    next_position: u64,
+    /// The session's partitions. The flag is true if the next response must list the partition even if it has no records.
+    partitions: BTreeMap<Key, bool>,
+    /// The same partitions with their marks. `None` while a fetch has them, and after a fetch has failed.
+    subscription: Option<ShareSubscription>,
+    /// The serial of the latest fetch.
+    serial: u64,
 }
 
 impl Session {
-    /// Adds or moves a partition to the end of the order in which fetches read the session's partitions.
-    fn push(&mut self, key: Key, must_include: bool) {
-        self.remove(key);
-        self.by_position.insert(self.next_position, key);
-        self.positions.insert(key, (self.next_position, must_include));
-        self.next_position += 1;
-    }
-
     /// Adjusts the memory reserved for the session to fit its current partitions. Returns false if memory is exhausted.
     fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
         let previous: usize = self.previous.iter().map(|(_, partitions)| partitions.len()).sum();
-        let bytes = self.id_bytes + (self.positions.len() + previous) * SHARE_SESSION_PARTITION_BYTES;
+        let bytes = self.id_bytes + (self.partitions.len() + previous) * SHARE_SESSION_PARTITION_BYTES;
         let more = bytes.saturating_sub(self.reservation.bytes());
         if more > 0 {
             return memory.available(Class::ShareSessions) >= more && self.reservation.try_grow(more);
@@ -103,21 +120,14 @@ impl Session {
         true
     }
 
-    fn remove(&mut self, key: Key) {
-        if let Some((position, _)) = self.positions.remove(&key) {
-            self.by_position.remove(&position);
-        }
-    }
-
     fn partitions(&self) -> Vec<Key> {
-        self.by_position.values().copied().collect()
+        self.partitions.keys().copied().collect()
     }
 }
 
 /// Memory of a session without its ids and partitions, in bytes: its entry in the cache, and the first node of its
 /// maps.
-const SESSION_BYTES: usize =
-    entry_bytes::<SessionKey, Session>() + node_bytes::<u64, Key>() + node_bytes::<Key, (u64, bool)>();
+const SESSION_BYTES: usize = entry_bytes::<SessionKey, Session>() + 3 * node_bytes::<Key, u32>();
 
 /// Maximum number of a member's earlier connections that its share session remembers, in order to release their record
 /// locks when they close.
@@ -128,6 +138,7 @@ pub struct ShareSessions {
     slots: usize,
     memory: MemoryBudget,
     sessions: BTreeMap<SessionKey, Session>,
+    last_serial: u64,
     stats: Arc<CoreStats>,
 }
 
@@ -146,7 +157,7 @@ impl ShareSessions {
     /// Creates a cache of up to `slots` sessions (`group.share.max.share.sessions`), also limited by the core's memory
     /// budget.
     pub fn new(slots: usize, memory: MemoryBudget, stats: Arc<CoreStats>) -> ShareSessions {
-        ShareSessions { slots, memory, sessions: BTreeMap::new(), stats }
+        ShareSessions { slots, memory, sessions: BTreeMap::new(), last_serial: 0, stats }
     }
 
     /// Publishes the use of the cache to the core's metrics.
@@ -167,6 +178,7 @@ impl ShareSessions {
     /// SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH or SHARE_SESSION_LIMIT_REACHED. INVALID_REQUEST if the
     /// request that opens a session carries acknowledgements.
     pub fn begin(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
+        self.last_serial += 1;
         match request.epoch {
             FINAL_EPOCH if self.sessions.contains_key(&request.key) => Ok(ShareFetchAction::Final),
             FINAL_EPOCH => Err(ErrorCode::ShareSessionNotFound),
@@ -196,15 +208,10 @@ impl ShareSessions {
             connection: request.connection,
             previous,
             epoch,
-            by_position: BTreeMap::new(),
-            positions: BTreeMap::new(),
-            next_position: 0,
+            partitions: request.requested.iter().map(|key| (*key, false)).collect(),
+            subscription: None,
+            serial: self.last_serial,
         };
-        for key in request.requested {
-            if !session.positions.contains_key(&key) {
-                session.push(key, false);
-            }
-        }
         if !session.try_resize_reservation(&self.memory) {
             // Stop tracking the previous connections. Their records are released when the locks expire.
             session.previous.clear();
@@ -213,38 +220,39 @@ impl ShareSessions {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
         }
-        let requested = session.partitions();
         self.sessions.insert(request.key, session);
-        Ok(ShareFetchAction::Fetch(requested))
+        Ok(ShareFetchAction::Fetch(ShareFetch { subscription: subscribe(request.requested), serial: self.last_serial }))
     }
 
     fn update(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
         let memory = self.memory.clone();
+        let serial = self.last_serial;
         let session = self.advance(&request.key, request.epoch)?;
+        session.serial = serial;
+        let mut subscription = session.subscription.take().unwrap_or_else(|| subscribe(session.partitions()));
         let mut is_full = false;
         for key in request.requested {
-            if session.positions.contains_key(&key) {
-                continue;
-            }
-            session.push(key, true);
-            if !session.try_resize_reservation(&memory) {
-                // Keep the session and its locks, but do not add this partition. The member may request it again.
-                session.remove(key);
-                is_full = true;
-                break;
+            if let Some(slot) = subscription.slot_of(&key) {
+                subscription.mark(slot);
+            } else if !is_full {
+                session.partitions.insert(key, true);
+                is_full = !session.try_resize_reservation(&memory);
+                match is_full {
+                    // Keep the session and its locks, but do not add this partition. The member may request it again.
+                    true => _ = session.partitions.remove(&key),
+                    false => _ = subscription.insert(key, ()),
+                }
             }
         }
-        request.forgotten.into_iter().for_each(|key| session.remove(key));
-        let mut requested = session.partitions();
+        request.forgotten.iter().for_each(|key| _ = session.partitions.remove(key));
+        subscription.remove(&request.forgotten.iter().filter_map(|key| subscription.slot_of(key)).collect::<Vec<_>>());
+        if subscription.vacant_bytes() > 0 {
+            subscription = subscribe(session.partitions());
+        }
         if is_full {
             self.stats.limits[Limit::ShareSessionBytes].count_reached(1);
         }
-        if !requested.is_empty() {
-            // Rotate, so that each request starts with a different partition.
-            let position = usize::try_from(request.epoch).unwrap_or(0) % requested.len();
-            requested.rotate_left(position);
-        }
-        Ok(ShareFetchAction::Fetch(requested))
+        Ok(ShareFetchAction::Fetch(ShareFetch { subscription, serial }))
     }
 
     fn advance(&mut self, key: &SessionKey, epoch: i32) -> Result<&mut Session, ErrorCode> {
@@ -273,22 +281,34 @@ impl ShareSessions {
     /// Updates a share session with the per-partition `results` of a ShareFetch that had session epoch `epoch`.
     /// Returns, for each result, whether to include it in the response. Partitions with nothing new to report are
     /// omitted, except in a session's first response.
-    pub fn finish(&mut self, key: &SessionKey, epoch: i32, results: &[ShareResultSummary]) -> Vec<bool> {
-        let session = match self.sessions.get_mut(key) {
-            Some(session) if epoch != INITIAL_EPOCH => session,
-            _ => return vec![true; results.len()],
-        };
+    ///
+    /// The session takes the partitions of `fetch` back, unless a later request has begun meanwhile.
+    pub fn finish(
+        &mut self,
+        key: &SessionKey,
+        epoch: i32,
+        fetch: ShareFetch,
+        results: &[ShareResultSummary],
+    ) -> Vec<bool> {
+        let Some(session) = self.sessions.get_mut(key) else { return vec![true; results.len()] };
+        let ShareFetch { mut subscription, serial } = fetch;
         let mut included = Vec::with_capacity(results.len());
         for part in results {
-            let Some((_, must_include)) = session.positions.get_mut(&part.key) else {
+            let Some(must_include) = session.partitions.get_mut(&part.key).filter(|_| epoch != INITIAL_EPOCH) else {
                 included.push(true);
                 continue;
             };
             included.push(part.has_records || part.is_error || *must_include);
             *must_include = part.is_error;
-            if part.has_records {
-                session.push(part.key, part.is_error);
+            if let Some(slot) = subscription.slot_of(&part.key).filter(|_| part.has_records) {
+                subscription.move_to_end(slot);
             }
+        }
+        if session.serial == serial {
+            subscription.retain_marked(|entry| {
+                entry.observation.as_ref().is_some_and(|it| !it.is_at_end) || session.partitions[&entry.key]
+            });
+            session.subscription = Some(subscription);
         }
         included
     }
@@ -314,6 +334,17 @@ impl ShareSessions {
         });
         ended
     }
+}
+
+/// Returns a subscription in which each of `keys` is marked once, in the order of their first appearance.
+fn subscribe(keys: Vec<Key>) -> ShareSubscription {
+    let mut subscription = ShareSubscription::default();
+    for key in keys {
+        if subscription.slot_of(&key).is_none() {
+            subscription.insert(key, ());
+        }
+    }
+    subscription
 }
 
 /// Returns the epoch that follows `epoch`. Wraps to 1, skipping the initial and final epochs.
@@ -349,27 +380,38 @@ mod tests {
         ShareResultSummary { key: partition(index), has_records, is_error }
     }
 
+    /// Begins a fetch, and returns the indexes of its marked partitions in order. `None` for the final request.
+    fn begin(sessions: &mut ShareSessions, request: ShareSessionRequest) -> Result<Option<Vec<i32>>, ErrorCode> {
+        let ShareFetchAction::Fetch(fetch) = sessions.begin(request)? else { return Ok(None) };
+        Ok(Some(marked(&fetch)))
+    }
+
+    fn marked(ShareFetch { subscription, .. }: &ShareFetch) -> Vec<i32> {
+        let mut slots = subscription.marked().to_vec();
+        slots.sort_by_key(|slot| subscription[*slot].position());
+        slots.into_iter().map(|slot| subscription[slot].key.1).collect()
+    }
+
+    fn fetch(sessions: &mut ShareSessions, request: ShareSessionRequest) -> ShareFetch {
+        let Ok(ShareFetchAction::Fetch(fetch)) = sessions.begin(request) else { panic!("expected a fetch") };
+        fetch
+    }
+
     #[test]
     fn epochs_must_be_consecutive() {
         let mut sessions = ShareSessions::new(2, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
-        assert_eq!(sessions.begin(request(1, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
-        assert_eq!(sessions.begin(request(FINAL_EPOCH, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
+        assert_eq!(begin(&mut sessions, request(1, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
+        assert_eq!(begin(&mut sessions, request(FINAL_EPOCH, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
         let acknowledging = ShareSessionRequest { acknowledges: true, ..request(0, &[0], &[]) };
-        assert_eq!(sessions.begin(acknowledging), Err(ErrorCode::InvalidRequest));
-        assert_eq!(
-            sessions.begin(request(0, &[0, 1, 0], &[])),
-            Ok(ShareFetchAction::Fetch(vec![partition(0), partition(1)]))
-        );
-        assert_eq!(sessions.begin(request(2, &[], &[])), Err(ErrorCode::InvalidShareSessionEpoch));
-        assert_eq!(sessions.begin(request(1, &[], &[])), Ok(ShareFetchAction::Fetch(vec![partition(1), partition(0)])));
+        assert_eq!(begin(&mut sessions, acknowledging), Err(ErrorCode::InvalidRequest));
+        assert_eq!(begin(&mut sessions, request(0, &[0, 1, 0], &[])), Ok(Some(vec![0, 1])));
+        assert_eq!(begin(&mut sessions, request(2, &[], &[])), Err(ErrorCode::InvalidShareSessionEpoch));
+        assert_eq!(begin(&mut sessions, request(1, &[], &[])), Ok(Some(vec![0, 1])));
         assert_eq!(sessions.acknowledge(&key(), INITIAL_EPOCH), Err(ErrorCode::InvalidShareSessionEpoch));
         assert_eq!(sessions.acknowledge(&key(), 1), Err(ErrorCode::InvalidShareSessionEpoch));
         assert_eq!(sessions.acknowledge(&key(), 2), Ok(()));
-        assert_eq!(
-            sessions.begin(request(3, &[2], &[0])),
-            Ok(ShareFetchAction::Fetch(vec![partition(2), partition(1)]))
-        );
-        assert_eq!(sessions.begin(request(FINAL_EPOCH, &[], &[])), Ok(ShareFetchAction::Final));
+        assert_eq!(begin(&mut sessions, request(3, &[2], &[0])), Ok(Some(vec![1, 2])));
+        assert_eq!(begin(&mut sessions, request(FINAL_EPOCH, &[], &[])), Ok(None));
         assert_eq!(sessions.close(&key()), Some(vec![partition(1), partition(2)]));
         assert_eq!(sessions.acknowledge(&key(), FINAL_EPOCH), Err(ErrorCode::ShareSessionNotFound));
         assert_eq!((next_epoch(0), next_epoch(i32::MAX)), (1, 1));
@@ -380,7 +422,7 @@ mod tests {
         let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
         sessions.begin(request(0, &[0], &[])).expect("a session slot is free");
         let other = SessionKey { group: "g".to_owned(), member: "n".to_owned() };
-        let full = sessions.begin(ShareSessionRequest { key: other.clone(), ..request(0, &[0], &[]) });
+        let full = begin(&mut sessions, ShareSessionRequest { key: other.clone(), ..request(0, &[0], &[]) });
         assert_eq!(full, Err(ErrorCode::ShareSessionLimitReached));
         sessions.begin(request(0, &[1], &[])).expect("a member can replace its own session");
         assert_eq!(sessions.disconnected(2), []);
@@ -394,15 +436,33 @@ mod tests {
     #[test]
     fn incremental_responses_omit_unchanged_partitions() {
         let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
-        sessions.begin(request(0, &[0, 1], &[])).expect("the session opens");
-        assert_eq!(sessions.finish(&key(), 0, &[summary(0, false, false)]), [true]);
-        sessions.begin(request(1, &[2], &[])).expect("the session continues");
+        let first = fetch(&mut sessions, request(0, &[0, 1], &[]));
+        assert_eq!(sessions.finish(&key(), 0, first, &[summary(0, false, false)]), [true]);
+        let second = fetch(&mut sessions, request(1, &[2], &[]));
         let parts = [summary(0, false, false), summary(1, false, true), summary(2, false, false)];
-        assert_eq!(sessions.finish(&key(), 1, &parts), [false, true, true]);
+        assert_eq!(sessions.finish(&key(), 1, second, &parts), [false, true, true]);
         // A partition is included once more after its error clears.
+        let third = fetch(&mut sessions, request(2, &[], &[]));
         let parts = [summary(0, true, false), summary(1, false, false), summary(2, false, false)];
-        assert_eq!(sessions.finish(&key(), 2, &parts), [true, true, false]);
-        assert_eq!(sessions.close(&key()), Some(vec![partition(1), partition(2), partition(0)]));
+        assert_eq!(sessions.finish(&key(), 2, third, &parts), [true, true, false]);
+        assert_eq!(begin(&mut sessions, request(3, &[], &[])), Ok(Some(vec![1, 2, 0])), "records move it to the end");
+    }
+
+    #[test]
+    fn partitions_at_their_end_are_not_examined() {
+        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE), Arc::default());
+        let mut first = fetch(&mut sessions, request(0, &[0, 1, 2], &[]));
+        for (slot, is_at_end) in [(0, true), (1, false), (2, true)] {
+            first.subscription[slot].observation = Some(ShareWatches { is_at_end, watches: [None, None] });
+        }
+        sessions.finish(&key(), 0, first, &[]);
+        let second = fetch(&mut sessions, request(1, &[2], &[]));
+        assert_eq!(marked(&second), [1, 2]);
+        // A request on another connection overtakes the second one, whose partitions are then outdated.
+        let third = fetch(&mut sessions, request(2, &[], &[1]));
+        sessions.finish(&key(), 2, third, &[]);
+        sessions.finish(&key(), 1, second, &[]);
+        assert_eq!(begin(&mut sessions, request(3, &[], &[])), Ok(Some(vec![0, 2])));
     }
 
     #[test]
@@ -411,11 +471,9 @@ mod tests {
         let mut sessions = ShareSessions::new(1000, memory.clone(), Arc::default());
         let capacity = (memory.limit(Class::ShareSessions) / SHARE_SESSION_PARTITION_BYTES) as i32;
         let all: Vec<i32> = (0..=capacity).collect();
-        assert_eq!(sessions.begin(request(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
+        assert_eq!(begin(&mut sessions, request(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
         sessions.begin(request(0, &all[..10], &[])).expect("a small session fits in memory");
-        let Ok(ShareFetchAction::Fetch(served)) = sessions.begin(request(1, &all, &[])) else {
-            panic!("expected the session to continue")
-        };
+        let served = fetch(&mut sessions, request(1, &all, &[])).subscription;
         assert!(served.len() > 10 && served.len() <= capacity as usize);
         assert!(memory.used(Class::ShareSessions) <= memory.limit(Class::ShareSessions));
         sessions.disconnected(1);

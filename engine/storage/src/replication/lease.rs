@@ -81,6 +81,11 @@ impl LeaderLease {
         now < self.controller_until
     }
 
+    /// Returns the time from which [`LeaderLease::has_controller`] is false, unless the lease is extended.
+    pub fn controller_until(&self) -> Instant {
+        self.controller_until
+    }
+
     /// Returns true if a keep-alive from `peer` has arrived within the broker session timeout.
     ///
     /// `peer` identifies one run of a broker process, so keep-alives sent after that broker restarts do not count. A

@@ -14,11 +14,12 @@ use super::node_events::NodeEvents;
 use super::partition_map::PartitionMap;
 use super::rate_limits::NodeRateLimiters;
 use super::storage::data_dirs::DirAssignment;
+use super::transaction_ends::TransactionEnds;
 use crate::io::{Instant, Io};
 use crate::log::PartitionId;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::SharedLog;
-use crate::memory::MemoryBudget;
+use crate::memory::{CachePool, MemoryBudget};
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, Settings};
 
@@ -51,6 +52,8 @@ pub(crate) struct ShardContext {
     pub(super) steady_clock: SteadyClock,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
+    pub(super) cache_pool: Arc<CachePool>,
+    pub(super) transaction_ends: Arc<TransactionEnds>,
 }
 
 impl ShardContext {

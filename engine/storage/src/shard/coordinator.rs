@@ -95,6 +95,8 @@ pub struct Coordinators {
     inputs: RefCell<VecDeque<Input>>,
     notify: Notify,
     regex_lookups: RegexLookups,
+    /// Notifies the requests that wait until the previous transaction of a transactional id is complete.
+    completions: RefCell<BTreeMap<(PartitionId, String), Notify>>,
     /// Coordinator requests that are waiting because the journal (write-ahead log) is full.
     awaiting_space: WaitQueue,
     topics: RefCell<Arc<Topics>>,
@@ -143,6 +145,8 @@ struct QueuedRequest {
     /// When this request stops waiting for space in the full journal (write-ahead log). `None` until it first has to
     /// wait.
     space_deadline: Option<Instant>,
+    /// True once the request has waited for the previous transaction of its producer.
+    has_awaited_completion: bool,
 }
 
 enum Input {
@@ -237,6 +241,7 @@ impl Coordinators {
             inputs: RefCell::default(),
             notify: Notify::default(),
             regex_lookups: RegexLookups::default(),
+            completions: RefCell::default(),
             awaiting_space: WaitQueue::default(),
             topics: RefCell::default(),
             tracks_topics: Cell::default(),
@@ -268,6 +273,7 @@ impl Coordinators {
             transaction,
             reply,
             space_deadline: None,
+            has_awaited_completion: false,
         }));
     }
 
@@ -638,6 +644,7 @@ impl Coordinators {
                     machine.on_markers_written(context, &markers)
                 };
                 self.run_step(id, None, None, true, action).await;
+                self.on_transaction_completed(id, &markers.transactional_id);
                 self.end_sending(id, &markers);
             }
         }
@@ -649,7 +656,14 @@ impl Coordinators {
         let Some(reply) = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.tickets.remove(&ticket)) else {
             return;
         };
-        let queued = QueuedRequest { id, request: Box::new(request), transaction: None, reply, space_deadline: None };
+        let queued = QueuedRequest {
+            id,
+            request: Box::new(request),
+            transaction: None,
+            reply,
+            space_deadline: None,
+            has_awaited_completion: false,
+        };
         self.inputs.borrow_mut().push_front(Input::Request(queued));
     }
 

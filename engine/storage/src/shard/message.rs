@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::coordinator;
-use crate::fetching::{SessionCall, SessionReply};
+use crate::fetching::watch::{Marks, Slot, Watch};
+use crate::fetching::{Observation, SessionCall, SessionReply};
 use crate::io::Instant;
 pub use crate::log::PartitionId;
 pub use crate::log::producers::state::ActiveProducer;
@@ -32,9 +33,11 @@ pub type Parts<T> = SmallVec<[T; 1]>;
 pub enum Request {
     /// Reads the records that are visible now, without waiting for more.
     Read(Read),
-    /// Waits for new records. Completes immediately if the reader has unseen records already, otherwise when
-    /// `min_bytes` have arrived or at the deadline.
-    Await(Await),
+    /// Like [`Request::Read`], and marks each partition's slot at the partition's next change.
+    Fetch(Read, Watcher),
+    /// Waits until the load of one of these offsets from the remote tier has ended, or until the deadline. The reply is
+    /// [`Reply::Await`].
+    AwaitLoads(Vec<(PartitionId, i64)>, Instant),
     /// Looks up offsets by timestamp, or by a special value such as earliest or latest.
     ListOffsets(Vec<ListOffset>),
     /// Like [`Request::ListOffsets`], with the client's own limit on the wait for the remote store (KIP-1075).
@@ -73,11 +76,9 @@ pub enum Request {
     /// Truncates each log at the given offset, as a follower does when it diverges from its leader. Completes when the
     /// truncation is on stable storage.
     Truncate(Vec<(PartitionId, i64)>),
-    /// Acquires records for a share group member, without waiting for more.
-    ShareAcquire(ShareAcquire),
-    /// Waits until one of the share partitions may have records to acquire, or until the deadline. The reply is
-    /// [`Reply::Await`].
-    ShareAwait(ShareAwait),
+    /// Acquires records for a share group member, without waiting for more. Marks each partition's slot when further
+    /// records may be available.
+    ShareAcquire(ShareAcquire, Watcher),
     /// Applies a share group member's acknowledgements. Completes when they are on stable storage.
     ShareAcknowledge(ShareAcknowledge),
     /// Releases the records that a departed share group member has acquired. Holds the member id, an optional
@@ -118,7 +119,10 @@ pub enum Request {
 pub enum Reply {
     /// One result per partition, in request order.
     Read(Vec<ReadPart>),
-    /// New records may be available, or the deadline has passed.
+    /// One result and one observation per partition, in request order. A partition that this shard does not have gets no
+    /// observation.
+    Fetch(Vec<ReadPart>, Vec<Option<Observation>>),
+    /// A load has ended, or the deadline has passed.
     Await,
     /// One result per partition, in request order.
     ListOffsets(Vec<ListedOffset>),
@@ -148,7 +152,7 @@ pub enum Reply {
     /// Each log's new end offset, or the error that prevented its truncation, in request order.
     Truncate(Vec<Result<i64, ErrorCode>>),
     /// One result per partition, in request order.
-    ShareAcquire(Vec<ShareAcquired>),
+    ShareAcquire(Vec<(ShareAcquired, ShareObservation)>),
     /// One result per partition, in request order.
     ShareAcknowledge(Vec<Result<(), ShareRejection>>),
     /// The share partitions were dropped and will be reloaded on next use.
@@ -386,8 +390,8 @@ pub struct ReadPart {
     pub exceeds_limit: bool,
     /// True if the first batch is oversized and still waits for the node's allowance. Reading again continues the wait.
     pub awaits_memory: bool,
-    /// The requested offset, if its records are being loaded from the remote tier. An [`Await`] for that offset ends
-    /// with the load.
+    /// The requested offset, if its records are being loaded from the remote tier. [`Request::AwaitLoads`]
+    /// waits for them.
     pub loading_offset: Option<i64>,
     /// True if the records come from the remote tier. A fetch returns them without waiting for more, because they may
     /// leave the cache meanwhile.
@@ -424,19 +428,13 @@ impl ReadPart {
     }
 }
 
-/// A request to wait for new records (the long poll of a Fetch).
+/// The subscription on whose behalf a request reads.
 #[derive(Debug)]
-pub struct Await {
-    /// When to reply even if no records have arrived.
-    pub deadline: Instant,
-    /// Whether the last stable offset is watched instead of the high watermark.
-    pub read_committed: bool,
-    /// Bytes of new records that must arrive in the watched partitions to end the wait; at least 1. If there already
-    /// are records that the reader has not seen, the wait ends immediately regardless of their size.
-    pub min_bytes: u64,
-    /// The partitions to watch for new records, each with the high watermark or last stable offset that the fetch last
-    /// saw.
-    pub parts: Vec<(PartitionId, i64)>,
+pub struct Watcher {
+    /// Receives the changes.
+    pub marks: Marks,
+    /// The slot of each partition of the request, in request order.
+    pub slots: Vec<Slot>,
 }
 
 /// The positions at which a fetch is about to read.
@@ -757,16 +755,15 @@ pub enum ShareAcquired {
     Rejected(ErrorCode),
 }
 
-/// A request to wait until a share partition may have records to acquire.
-#[derive(Debug)]
-pub struct ShareAwait {
-    /// When to reply even if no records have become available.
-    pub deadline: Instant,
-    /// The share group id.
-    pub group: String,
-    /// The partitions to watch. If an earlier read of a partition found less data than the fetch's `min_bytes`, the
-    /// offset range of that data is included. The wait is then for records beyond that range.
-    pub parts: Vec<(PartitionId, Option<(i64, i64)>)>,
+/// The state of a share partition after an acquisition.
+#[derive(Debug, Default)]
+pub struct ShareObservation {
+    /// True if there is nothing to acquire or to report until one of the watches reports a change.
+    pub is_at_end: bool,
+    /// The next offset to acquire, if it is being loaded from the remote tier. [`Request::AwaitLoads`] waits for it.
+    pub loading_offset: Option<i64>,
+    /// The watches of the share partition and of its log.
+    pub watches: [Option<Watch>; 2],
 }
 
 /// A request to apply a share group member's acknowledgements.

@@ -33,6 +33,7 @@ mod share_partitions;
 mod stats;
 pub mod storage;
 pub mod tiering;
+pub mod transaction_ends;
 mod upcalls;
 mod waiters;
 
@@ -51,7 +52,7 @@ use crate::log::journal::reserve::StartupReserve;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::recovery::checkpoint::Checkpoint;
 use crate::log::segment::trash::Trash;
-use crate::memory::{Class as Memory, MemoryBudget, Reservation};
+use crate::memory::{CachePool, Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::image::LocalImage;
 use crate::metadata::{MetadataDelta, MetadataImage, Settings};
 use apply::ApplyQueue;
@@ -96,6 +97,7 @@ use storage::removal::Removal;
 use storage::{JournalDisk, LogStore};
 use tiering::RemoteTier;
 use tiering::uploads::Uploader;
+use transaction_ends::TransactionEnds;
 use upcalls::Upcall;
 
 /// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
@@ -234,6 +236,10 @@ pub struct ShardStart {
     pub node_events: Arc<NodeEvents>,
     /// Shared by all shards of the node.
     pub rate_limiters: Arc<NodeRateLimiters>,
+    /// Shared by all shards of the node.
+    pub cache_pool: Arc<CachePool>,
+    /// Shared by all shards of the node.
+    pub transaction_ends: Arc<TransactionEnds>,
     /// The object store of tiered storage, if one is configured.
     pub remote_store: Option<Arc<dyn ObjectStore>>,
 }
@@ -257,6 +263,8 @@ impl Shard {
             steady_clock: SteadyClock::new(&start.io, start.clock_s),
             node_events: start.node_events,
             rate_limiters: start.rate_limiters,
+            cache_pool: start.cache_pool,
+            transaction_ends: start.transaction_ends,
             io: start.io,
             settings: start.settings,
             number: start.number.0,
@@ -382,9 +390,12 @@ impl Shard {
         let shard = self.clone();
         io.spawn(Class::Background, async move {
             let needs_checkpoint = || shard.housekeeper.needs_checkpoint_for_memory();
-            let shrink = shard.store.tails.yield_to_allowance(needs_checkpoint, || shard.housekeeper.wake());
+            let trim = || shard.store.open_segments.trim_read_cache();
+            let shrink = shard.store.tails.yield_to_allowance(needs_checkpoint, || shard.housekeeper.wake(), trim);
             futures_lite::future::or(shard.housekeeper.run_housekeeping(), shrink).await
         });
+        let store = self.store.clone();
+        io.spawn(Class::Background, async move { store.tails.follow_pool().await });
         io.spawn(Class::Background, self.removal.clone().delete_pending());
         io.spawn(Class::Background, self.retention.clone().run_retention());
         io.spawn(Class::Background, self.housekeeper.clone().remove_leftovers());
@@ -406,6 +417,7 @@ impl Shard {
             self.init_roles();
             io.spawn(Class::Replication, self.clone().run_leader_ticks());
             io.spawn(Class::Replication, self.clone().watch_disks());
+            io.spawn(Class::Foreground, self.clone().watch_lease());
             io.spawn(Class::Replication, self.repairs.clone().run_repairs());
         }
         let image = self.context.image();
@@ -457,10 +469,17 @@ impl Shard {
                 let shard = self.clone();
                 io.run_or_spawn(async move { reply.send(Reply::Read(shard.fetcher.read(read).await)) });
             }
-            Request::Await(wait) => {
+            Request::Fetch(read, watcher) => {
                 let shard = self.clone();
-                let pending = PendingAwait::new(reply, wait.min_bytes, wait.deadline, &self.purgatory);
-                io.run_or_spawn(async move { shard.fetcher.wait_for_records(wait, &pending).await });
+                io.run_or_spawn(async move {
+                    let (parts, observations) = shard.fetcher.watch_and_read(read, watcher).await;
+                    reply.send(Reply::Fetch(parts, observations))
+                });
+            }
+            Request::AwaitLoads(offsets, deadline) => {
+                let shard = self.clone();
+                let pending = PendingAwait::new(reply, deadline, &self.purgatory);
+                io.spawn(Class::Foreground, async move { shard.fetcher.wait_for_loads(&offsets, &pending).await });
             }
             Request::ListOffsets(parts) => {
                 let shard = self.clone();
@@ -476,7 +495,7 @@ impl Shard {
             }
             Request::PrepareReads(positions, deadline) => {
                 let shard = self.clone();
-                let pending = PendingAwait::new(reply, 1, deadline, &self.purgatory);
+                let pending = PendingAwait::new(reply, deadline, &self.purgatory);
                 io.run_or_spawn(async move {
                     let offsets = match positions {
                         message::ReadPositions::Offsets(offsets) => offsets,
@@ -546,16 +565,11 @@ impl Shard {
                     reply.send(Reply::Truncate(shard.truncator.truncate(parts).await))
                 });
             }
-            Request::ShareAcquire(args) => {
+            Request::ShareAcquire(args, watcher) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcquire(shard.shares.acquire_shares(args).await))
+                    reply.send(Reply::ShareAcquire(shard.shares.acquire_and_watch(args, watcher).await))
                 });
-            }
-            Request::ShareAwait(wait) => {
-                let shard = self.clone();
-                let pending = PendingAwait::new(reply, 1, wait.deadline, &self.purgatory);
-                io.spawn(Class::Foreground, async move { shard.shares.wait_for_shares(wait, &pending).await });
             }
             Request::ShareAcknowledge(acks) => {
                 let shard = self.clone();
@@ -649,17 +663,24 @@ impl Shard {
         });
     }
 
-    /// Cancels a fetch's wait for new records. `requester` identifies the waiting request.
+    /// Cancels a fetch's wait for the remote tier. `requester` identifies the waiting request.
     pub fn cancel(&self, requester: purgatory::RequestKey) {
-        if planted!(WaiterOutlivesFetch) {
-            return;
-        }
         self.purgatory.cancel(requester);
     }
 
-    /// Returns the number of fetches and produced batches that are waiting on this shard.
+    /// Returns the number of produced batches, and of fetches from the remote tier, that are waiting on this shard.
     pub fn waiting(&self) -> usize {
         self.purgatory.waiting() + self.commit_timeouts.waiting()
+    }
+
+    /// Returns the node's count of the events that can end a transaction.
+    pub fn transaction_ends(&self) -> &TransactionEnds {
+        &self.context.transaction_ends
+    }
+
+    /// Returns the number of watchers of this shard's logs. Visits every partition.
+    pub fn watchers(&self) -> usize {
+        self.context.partitions.borrow().values().map(|partition| partition.log.borrow().watchers.count()).sum()
     }
 
     /// Shuts the shard down: writes all records to their segments, then a checkpoint that tells the next startup to
@@ -690,7 +711,9 @@ impl Shard {
     pub fn publish_stats(&self) {
         let stats = self.context.io.stats();
         stats.partitions.set(self.context.partitions.borrow().len() as i64);
-        stats.waiting.set(self.waiting() as i64);
+        stats
+            .waiting
+            .set((self.commit_timeouts.waiting() + self.context.memory_budget.holders(Memory::Purgatory)) as i64);
         // These two classes do not reserve from the memory budget: the logs and the tail cache enforce their own
         // limits.
         stats.memory[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);

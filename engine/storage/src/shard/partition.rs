@@ -17,12 +17,12 @@ use super::message::{
     EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
     Verification, VerificationGuard, VerifyTransaction,
 };
-use super::purgatory::PendingAwait;
 use super::replicas::{Replicated, view};
 use super::role::LeaderState;
 use super::sample::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
+use crate::fetching::watch::{Marks, Slot, VisibleEnd, Watch};
 use crate::io::Instant;
 use crate::limits::MAX_LOG_END_OFFSET;
 use crate::log::journal::Journal;
@@ -233,11 +233,15 @@ impl Partition {
     /// Makes this replica the leader for `epoch`.
     pub(crate) fn become_leader(&mut self, epoch: i32) {
         assert!(epoch >= self.role.epoch, "{}: the leader epoch must not decrease", self.name);
+        let is_change = self.epoch_if_leader() != Some(epoch);
         (self.role.epoch, self.role.is_leader) = (epoch, true);
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
         self.has_lost_markers = !log.tiers().open_below_remote_end().is_empty() && !planted!(LostMarkerNotRestored);
+        if is_change || self.has_lost_markers {
+            log.watchers.mark_all();
+        }
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {
@@ -247,6 +251,7 @@ impl Partition {
     /// Lets the leader serve clients, now that its log has every marker that it had lost.
     pub(super) fn on_markers_restored(&mut self) {
         self.has_lost_markers = false;
+        self.log.borrow().watchers.mark_all();
     }
 
     /// Ends this replica's leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.
@@ -674,35 +679,43 @@ impl Partition {
         self.role.waiters.committed.fail_all(error);
     }
 
-    /// Registers a reader to be woken by records at or above `seen_end`. Returns false, without registering, if such
-    /// records are already visible or this replica cannot serve reads.
-    pub(crate) fn register_reader(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
-        if self.epoch_if_readable().is_none() || self.visible_end(read_committed) > seen_end {
-            return false;
-        }
-        let received = self.log.borrow().received_before(self.visible_end(read_committed));
-        self.role.readers.add(seen_end, read_committed, received, pending);
-        true
+    /// Makes the next change of this partition mark `slot`.
+    pub(super) fn watch(&self, marks: &Marks, slot: Slot, read_committed: bool) -> Watch {
+        self.log.borrow().watchers.add(marks, slot, read_committed, self.end_for_watchers(read_committed))
     }
 
-    /// Completes the waiting produce and fetch requests that are now satisfied. Called after more of the log has become
-    /// durable locally or committed on all in-sync replicas.
+    /// Returns true if a reader at the visible end gets no error and no records until a [`Partition::watch`] reports a
+    /// change. Without the controller's lease, that depends on the time since each follower's last keep-alive.
+    pub(super) fn reports_all_changes(&self, read_committed: bool) -> bool {
+        let end = self.visible_end(read_committed);
+        let log = self.log.borrow();
+        !self.has_lost_markers()
+            && self.replicated.as_ref().is_none_or(|it| it.has_controller())
+            && end >= log.earliest_offset().max(log.log_start_offset())
+    }
+
+    fn end_for_watchers(&self, read_committed: bool) -> VisibleEnd {
+        let offset = self.visible_end(read_committed);
+        VisibleEnd { high_watermark: self.high_watermark(), offset, bytes: self.log.borrow().received_before(offset) }
+    }
+
+    /// Marks the watchers, and completes the produce requests that are now satisfied. Called after more of the log has
+    /// become durable locally or committed on all in-sync replicas.
     pub(crate) fn on_committed(&mut self) {
+        if !planted!(LostMarkOfHighWatermark) {
+            self.log.borrow().watchers.on_advance(|read_committed| self.end_for_watchers(read_committed));
+        }
         self.role.waiters.committed.succeed_up_to(self.committed_end());
         self.role.waiters.flushed.succeed_up_to(self.log.borrow().durable_end_offset());
-        if !self.role.readers.is_empty() {
-            self.role.readers.on_advance(|read_committed| {
-                let end = self.visible_end(read_committed);
-                (end, self.log.borrow().received_before(end))
-            });
-        }
     }
 
-    /// Fails all waiting producers with `error` and wakes all waiting readers.
+    /// Fails all waiting producers with `error` and marks all watchers.
     pub(crate) fn close(&mut self, error: ErrorCode) {
         self.reject_uncommitted(error);
         self.role.waiters.flushed.fail_all(error);
-        self.role.readers.complete_all();
+        if !planted!(LostMarkOfLeaderChange) {
+            self.log.borrow().watchers.mark_all();
+        }
     }
 
     /// Validates a read with Kafka's checks, in Kafka's order. Returns a result that has the partition's offsets or an

@@ -43,7 +43,7 @@ use log_reset::LogReset;
 use throttles::{ThrottledReplicas, Throttles};
 
 /// Interval at which a leader checks partitions that have data to replicate or may need an ISR change. The check also
-/// sends followers the new high watermark, unless it was already sent along with a batch.
+/// sends followers the new high watermark, unless they have it already.
 const TICK: Duration = Duration::from_millis(50);
 
 /// The replication state shared by all partitions of a shard.
@@ -74,6 +74,8 @@ pub struct Cluster {
     isr_notify: Notify,
     throttled_replicas: RefCell<ThrottledReplicas>,
     hung_disks: HungDisks,
+    /// True if `replica.selector.class` sends consumers to followers.
+    has_follower_reads: bool,
 }
 
 /// Tracks this broker's lease: the period after contact with other nodes in which it can be sure that it still leads
@@ -81,6 +83,8 @@ pub struct Cluster {
 struct LeaseState {
     io: Io,
     contacts: RefCell<LeaderLease>,
+    /// Notified when the controller extends the lease.
+    extended: Notify,
 }
 
 /// The replication state of one partition.
@@ -104,6 +108,17 @@ pub(super) struct Replicated {
     leader_link: Option<Rc<LeaderLink>>,
     /// On a follower, the high watermark last reported by the leader.
     leader_high_watermark: i64,
+    /// The state that the partition's watchers have seen.
+    readability: Option<Readability>,
+}
+
+/// The parts of a replica's state that decide whether a consumer's read fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Readability {
+    leader_epoch: i32,
+    is_assigned: bool,
+    is_readable: bool,
+    has_offsets: bool,
 }
 
 impl Cluster {
@@ -112,12 +127,13 @@ impl Cluster {
         let timing = SessionTiming::from_settings(settings);
         let lag_ms = settings.static_configs.get("replica.lag.time.max.ms").and_then(|ms| ms.trim().parse().ok());
         let defaults = ReplicationTimeouts::default();
+        let contacts = RefCell::new(LeaderLease::new(timing.lease));
         Cluster {
             own,
             trust,
             timing,
             timeouts: ReplicationTimeouts { lag: lag_ms.map_or(defaults.lag, Duration::from_millis), ..defaults },
-            lease_state: Rc::new(LeaseState { io: io.clone(), contacts: RefCell::new(LeaderLease::new(timing.lease)) }),
+            lease_state: Rc::new(LeaseState { io: io.clone(), contacts, extended: Notify::default() }),
             links: RefCell::default(),
             leader_links: RefCell::default(),
             receive_lanes: RefCell::default(),
@@ -129,6 +145,7 @@ impl Cluster {
             isr_notify: Notify::default(),
             throttled_replicas: RefCell::default(),
             hung_disks,
+            has_follower_reads: settings.static_configs.contains_key("replica.selector.class"),
         }
     }
 
@@ -254,6 +271,7 @@ impl Shard {
                 isr_size: None,
                 leader_link: None,
                 leader_high_watermark: 0,
+                readability: None,
             })
         });
         if replicated.is_resetting {
@@ -379,7 +397,7 @@ impl Shard {
     /// - On a follower, acknowledges the replicated records to the leader.
     /// - Starts or ends leadership of the partition.
     /// - Advances the high watermark.
-    /// - Completes or fails waiting requests.
+    /// - Completes or fails waiting requests, and marks the watchers.
     fn propagate_replica_state(&self, partition: &mut Partition) {
         let (cluster, id) = (self.cluster(), partition.log.borrow().id);
         let replicated = partition.replicated.as_mut().expect("the partition must have replication state");
@@ -401,6 +419,7 @@ impl Shard {
         drop(log);
         if partition.epoch_if_leader() != leader_epoch {
             partition.resign();
+            self.context.transaction_ends.on_leader_change();
             self.coordinators.close(id);
             self.shares.close(id);
             self.stats.count_removed(id);
@@ -414,11 +433,30 @@ impl Shard {
         partition.log.borrow_mut().set_committed(committed);
         if partition.committed_end() > committed_before {
             partition.on_committed();
-            leader_epoch.into_iter().for_each(|_| self.coordinators.on_committed(id, partition.committed_end()));
+            if leader_epoch.is_some() {
+                self.coordinators.on_committed(id, partition.committed_end());
+                self.announce_high_watermark(id, partition);
+            }
+        }
+        if update_readability(partition) || partition.committed_end() < committed_before {
+            partition.log.borrow().watchers.mark_all();
         }
         if leader_epoch.is_some() && is_under_min_isr {
             partition.reject_uncommitted(ErrorCode::NotEnoughReplicasAfterAppend);
             self.coordinators.reject_uncommitted(id, ErrorCode::CoordinatorNotAvailable);
+        }
+    }
+
+    /// Sends the followers a new high watermark without waiting for the next batch or tick, so that their consumers see
+    /// the records at once. Unless consumers are sent to followers, a link gets at most one such message in each tick.
+    fn announce_high_watermark(&self, id: PartitionId, partition: &Partition) {
+        let now = self.context.io.coarse_now();
+        for FollowerLink { link, .. } in partition.replicated.iter().flat_map(|it| &it.followers) {
+            let since = now.since(link.announced_at.get());
+            if self.cluster().has_follower_reads || since.is_zero() || since >= TICK {
+                link.announced_at.set(now);
+                link.schedule_send(id);
+            }
         }
     }
 
@@ -454,6 +492,23 @@ impl Shard {
     /// over.
     pub fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().lease_state.contacts.borrow_mut().on_heartbeat_response(sent, unconfirmed);
+        self.cluster().lease_state.extended.notify();
+    }
+
+    /// Task that marks the watchers of all partitions when the controller's lease expires. Never returns.
+    pub(super) async fn watch_lease(self: Rc<Shard>) {
+        let LeaseState { io, contacts, extended } = &*self.cluster().lease_state;
+        let expiry = || Some(contacts.borrow().controller_until()).filter(|until| io.now() < *until);
+        loop {
+            extended.wait_until(expiry).await;
+            while let Some(until) = expiry() {
+                io.sleep_until(until).await;
+            }
+            if !planted!(LostMarkOfLeaseExpiry) {
+                let logs = super::context::logs(&self.context.partitions.borrow());
+                YieldBudget::new(io).map(logs, |log| log.borrow().watchers.mark_all()).await;
+            }
+        }
     }
 
     /// Task that runs a periodic check (tick) on the partitions that this shard leads, skipping those with no
@@ -518,6 +573,16 @@ impl Shard {
             self.with_replica(id, |it, _| it.replica.on_isr_change_rejected(change));
         }
     }
+}
+
+/// Records the present [`Readability`] of a replicated partition. Returns true if it has changed.
+fn update_readability(partition: &mut Partition) -> bool {
+    let is_readable = partition.epoch_if_readable().is_some();
+    let has_offsets = partition.check_offsets_available() == ErrorCode::None;
+    let Some(replicated) = &mut partition.replicated else { return false };
+    let leader_epoch = replicated.replica.epoch();
+    let now = Readability { leader_epoch, is_assigned: replicated.is_assigned, is_readable, has_offsets };
+    replicated.readability.replace(now) != Some(now) && !planted!(LostMarkOfLeaderChange)
 }
 
 /// Accepts the data loss of an unclean election: the new leader continues from its own `log`, even though records may

@@ -1,10 +1,7 @@
 //! The in-memory state of a partition leader: producer checks and waiting requests.
 
-use std::rc::Rc;
-
 use super::produce::rejected_batches::Rejections;
 use super::produce::verification::Verifications;
-use super::purgatory::Readers;
 use super::waiters::CommitWaiters;
 use crate::log::producers::cache::ProducerMemory;
 
@@ -16,8 +13,6 @@ pub(super) struct LeaderState {
     pub is_leader: bool,
     /// Batches that wait to be flushed or replicated.
     pub waiters: CommitWaiters,
-    /// Readers waiting for new records.
-    pub readers: Rc<Readers>,
     /// The verification guards issued so far: tokens that each let a producer open a transaction in this partition
     /// (KIP-890).
     pub verifications: Verifications,
@@ -33,7 +28,6 @@ impl LeaderState {
             epoch: -1,
             is_leader: false,
             waiters: CommitWaiters::default(),
-            readers: Rc::default(),
             verifications: Verifications::new(memory.clone()),
             rejections: Rejections::new(memory),
         }

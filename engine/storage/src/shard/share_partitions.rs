@@ -11,8 +11,7 @@
 //! - An acknowledgement completes only when the share coordinator has the change on stable storage.
 //! - The result of a write is never applied to a share partition that has since been unloaded; each load has its own
 //!   id.
-//! - A waiting fetch is woken by every event that may make records available, and never repeatedly for any other
-//!   reason.
+//! - Every event that may make records available marks the watchers of the share partition or of its log.
 
 mod acknowledge;
 mod acquire;
@@ -26,8 +25,8 @@ use std::time::Duration;
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::message::PartitionId;
-use super::purgatory::Readers;
 use super::upcalls::{RequestRouter, Upcall};
+use crate::fetching::watch::WatchList;
 use crate::io::Instant;
 use crate::io::local::Notify;
 use crate::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
@@ -41,8 +40,9 @@ use crate::stats::limits::Limit;
 /// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
 const LOCK_EXPIRY_GRANULARITY: Duration = Duration::from_millis(100);
 
-/// Memory of a share partition's entry in the maps and of its waiting fetches, in bytes.
+/// Memory of a share partition's entry in the maps and of its empty list of watchers, in bytes.
 const ENTRY_BYTES: usize = size_of::<Entry>()
+    + WatchList::EMPTY_BYTES
     + entry_bytes::<PartitionId, BTreeMap<String, Box<Entry>>>()
     + 2 * node_bytes::<String, Box<Entry>>();
 /// Memory of the task that loads a share partition and of its request, in bytes, without the group id.
@@ -69,7 +69,7 @@ struct Entry {
     /// reload can be ignored.
     load: u64,
     state: State,
-    waiters: Rc<Readers>,
+    watchers: WatchList,
     last_used: Instant,
     /// The offset at which a read for this share partition last found corrupt records, and the time when they were
     /// first found. `None` if none were found. The share group waits only a limited time for such records to be
@@ -97,7 +97,9 @@ impl Entry {
     }
 
     fn wake(&mut self) {
-        self.waiters.complete_all();
+        if !planted!(LostMarkOfReleasedRecords) {
+            self.watchers.mark_all();
+        }
     }
 }
 
@@ -282,7 +284,7 @@ impl Shares {
             // Failed entries must expire too, because any client can name groups that do not exist.
             State::Failed(_) => now.since(entry.last_used) >= SHARE_LOAD_RETRY_DELAY,
         };
-        for (id, group) in self.keys(|entry| is_idle(entry) && entry.waiters.is_empty()) {
+        for (id, group) in self.keys(|entry| is_idle(entry) && entry.watchers.count() == 0) {
             self.unload(id, &group);
         }
     }

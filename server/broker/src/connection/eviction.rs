@@ -186,7 +186,7 @@ impl Connection {
     /// - It is waiting for memory for its response while `responses_stalled` is true, meaning that responses on this
     ///   core are stuck.
     fn parked_bytes(&self, class: memory::Class, responses_stalled: bool, now: Instant) -> Option<usize> {
-        let waits_for_disk = self.window.borrow().concurrency == Concurrency::Produce;
+        let waits_for_disk = matches!(self.window.borrow().concurrency, Concurrency::Produce | Concurrency::Commit);
         let starving = self
             .client
             .starved_since

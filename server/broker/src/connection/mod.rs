@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - Responses are sent in request order.
-//! - Consecutive Produce requests may run concurrently, as may consecutive Fetch requests. Any other request starts
-//!   only after all earlier ones have completed.
+//! - Consecutive Produce requests may run concurrently, as may consecutive OffsetCommit requests, and Fetch requests
+//!   without a session. Any other request starts only after all earlier ones have completed.
 //! - A request's memory is reserved as its bytes arrive and released when it completes.
 
 pub mod authentication;
@@ -102,7 +102,7 @@ struct RequestWindow {
     /// `queue`, because the task that writes responses dequeues a request before waiting for it.
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The kind of request that the connection has in flight: Produce, Fetch or other. Determines whether a new request
+    /// The kind of request that the connection has in flight: Produce, Fetch, OffsetCommit or other. Determines whether a new request
     /// may run concurrently. Meaningless while no request is in flight.
     concurrency: Concurrency,
     reader_done: bool,
@@ -528,7 +528,7 @@ impl RequestWindow {
         }
         let max = match concurrency {
             Concurrency::Barrier => return false,
-            Concurrency::Produce => limits::MAX_REQUESTS_IN_FLIGHT,
+            Concurrency::Produce | Concurrency::Commit => limits::MAX_REQUESTS_IN_FLIGHT,
             Concurrency::Fetch => limits::MAX_FETCHES_IN_FLIGHT,
         };
         concurrency == self.concurrency

@@ -1,39 +1,39 @@
 //! The Fetch handler.
 //!
-//! The fetch session ([`fetch_sessions`]) determines the partitions, and each shard reads those it owns. If the result
-//! is smaller than `min_bytes`, the handler waits for the shards to report new records and reads again.
+//! The partitions come from the request or its session ([`fetch_sessions`]). The handler examines only the marked ones,
+//! and asks the shards to read those in which the client may not be at the end. If the result is smaller than
+//! `min_bytes`, it waits for the shards to mark further partitions and reads again.
 //!
 //! Invariant: a response contains only whole batches, lists partitions in request order, and stays within the client's
 //! byte limit. The first batch of the response is returned even if it exceeds the limit (KIP-74).
 
-use std::future::poll_fn;
-use std::ops::Range;
-use std::pin::Pin;
+mod full_scan;
+
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use engine::controller::topics::MAX_NAME_BYTES;
+use engine::fetching::subscription::Routing;
+use engine::fetching::watch::Slot;
 use engine::fetching::{
-    self as fetch_session, FetchParams, FetchResultSummary, FetchSessionRequest, PartitionKey, TopicKey,
+    self as fetch_session, Fetch, FetchEntry, FetchParams, FetchResultSummary, FetchSessionRequest, Finished,
+    NO_SESSION, PartitionKey, PartitionOffsets, ReadMode, TopicKey,
 };
-use engine::io::local::Receiver;
 use engine::io::{Instant, YieldBudget};
-use engine::metadata::image::MetadataImage;
-use engine::node::{LongPoll, fetch_sessions};
+use engine::metadata::image::{LocalImage, MetadataImage};
+use engine::node::fetch_sessions;
 use engine::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
 };
 use engine::protocol::{ErrorCode, Records, Str, Uuid};
 use engine::record::batches;
-use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request};
+use engine::shard::message::{PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher};
 
-use super::records::{RecordMemory, prepare_remote_reads};
+use super::records::{RecordMemory, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
-use crate::client::Client;
 use crate::handlers::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::limits;
 use crate::quota::QuotaType;
@@ -42,14 +42,12 @@ use crate::security::authorizer::{Operation, Resource};
 use crate::stats::report::Traffic;
 use crate::stats::topics::TrafficBuffer;
 
-/// First Fetch version with fetch sessions (KIP-227).
-const SESSIONS_VERSION: i16 = 7;
+/// Bytes of memory that a connection's remembered partitions take besides their entries.
+const KEPT_PARTITIONS_BYTES: usize = 1 << 10;
 /// First Fetch version that may read from followers (KIP-392).
 const FOLLOWER_FETCH_VERSION: i16 = 11;
 /// First Fetch version that identifies topics by id.
 const TOPIC_ID_VERSION: i16 = 13;
-/// First Fetch version in which the replica id is a tagged field (KIP-903).
-const TAGGED_REPLICA_ID_VERSION: i16 = 15;
 /// First Fetch version whose response includes the endpoints of the current leaders (KIP-951).
 const LEADER_HINT_VERSION: i16 = 16;
 
@@ -61,29 +59,32 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let request: FetchRequest<'_> = context.decode()?;
     let now = broker.io().now();
     let principal = context.client.principal().clone();
-    let opened = fetch_sessions::begin(&broker.core, &principal, session_request(&request, context)).await;
+    let previous = || context.client.last_partitions.take().map(|kept| kept.0).unwrap_or_default();
+    let opened = fetch_sessions::begin(&broker.core, &principal, session_request(&request, context), previous).await;
     let fetch = match opened {
         Ok(fetch) => fetch,
         Err(error) => return context.respond(&FetchResponse { error_code: error.code(), ..Default::default() }),
     };
-    let image = broker.image();
-    let mut in_flight = InFlightFetch::new(broker, context, &request, &fetch).await;
+    let mut in_flight = InFlightFetch::new(broker, context, &request, fetch).await;
     let until = context.client.fetch_deadline(now, request.max_wait_ms);
     // A waiting fetch is charged for its frame and partitions only, so free the decoded request.
     drop(request);
-    prepare_remote_reads(broker, context, in_flight.parts.len(), in_flight.uploaded_positions(&image)).await;
+    prepare_remote_reads(broker, context, in_flight.partition_count(), in_flight.uploaded_positions()).await;
     in_flight.read_all().await?;
     // As in Kafka, a fetch with nothing to return waits for the remote store even if its own wait is shorter.
     let until =
         match in_flight.available_bytes() == 0 && in_flight.parts.iter().any(|it| it.result.loading_offset.is_some()) {
             true => {
-                let wait_ms = image.broker_values(&broker.config.node.settings).number("remote.fetch.max.wait.ms");
-                until.max(now + Duration::from_millis(wait_ms as u64))
+                let values = in_flight.image.broker_values(&broker.config.node.settings);
+                until.max(now + Duration::from_millis(values.number("remote.fetch.max.wait.ms") as u64))
             }
             false => until,
         };
-    in_flight.wait_until(context, until).await?;
-    in_flight.drop_revoked(context, &image);
+    in_flight.wait_until(until).await?;
+    if broker.io().is_simulated() {
+        Box::pin(full_scan::check_offsets(broker, &in_flight.image, &in_flight.fetch.partitions)).await;
+    }
+    in_flight.drop_revoked().await;
     in_flight.trim_to_max_bytes();
     let (throttle, may_send) = charge_quota(context, in_flight.bytes());
     context.throttle(throttle);
@@ -92,30 +93,30 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     }
     context.client.is_consumer.update(|is| is || in_flight.bytes() > 0);
 
-    let summaries: Vec<FetchResultSummary> = in_flight.parts.iter().map(PartitionFetch::summary).collect();
-    let session_result =
-        fetch_sessions::finish(&broker.core, &principal, &fetch, summaries).await.ok_or(ConnectionError::Stopping)?;
     in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
     let mut leaders = LeaderHints::new(broker, context);
-    let responses = in_flight.responses(&fetch, &session_result.included, context.version, &mut leaders);
-    let response = FetchResponse {
-        session_id: session_result.session_id,
-        responses,
-        node_endpoints: leaders.fetch_endpoints(),
-        ..Default::default()
+    let (keys, partitions): (Vec<_>, Vec<_>) = in_flight.take_results(&mut leaders).into_iter().unzip();
+    let InFlightFetch { fetch, memory, .. } = in_flight;
+    let session_id = match fetch_sessions::finish(&broker.core, &principal, fetch).await {
+        None => return Err(ConnectionError::Stopping),
+        Some(Finished::InSession(id)) => id,
+        Some(Finished::Sessionless(partitions)) => {
+            let loan = broker.connection_caches.try_borrow(KEPT_PARTITIONS_BYTES + partitions.bytes());
+            let loan = loan.filter(|_| !partitions.subscription.is_empty());
+            context.client.last_partitions.set(loan.map(|loan| Box::new((partitions, loan))));
+            NO_SESSION
+        }
     };
+    let responses = keys.iter().zip(partitions).map(|(key, partitions)| topic_response(key, partitions)).collect();
+    let response =
+        FetchResponse { session_id, responses, node_endpoints: leaders.fetch_endpoints(), ..Default::default() };
     let reply = context.respond(&response)?;
-    Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..reply })
+    Ok(Response { reservation: Some(memory.into_reservation()), ..reply })
 }
 
-/// Returns the bytes of memory used by the request's fetch session, or 0 if it has none. Reads the session id without
-/// decoding the whole Fetch request.
+/// Returns the bytes of memory used by the request's fetch session, or 0 if it has none.
 pub async fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
-    // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
-    let before = if context.version < TAGGED_REPLICA_ID_VERSION { 17 } else { 13 };
-    let id = context.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| context.version >= SESSIONS_VERSION);
-    let Some(id) = id else { return 0 };
-    fetch_sessions::bytes_of(&broker.core, i32::from_be_bytes(*id)).await
+    fetch_sessions::bytes_of(&broker.core, context.fetch_session_id()).await
 }
 
 /// Charges `bytes` to the client's fetch quota. Returns the throttle time and whether the records may be sent now.
@@ -162,12 +163,21 @@ fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> Fetc
     // Use no session if a topic name is too long to be valid, because a session would repeat it in every response.
     let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
     let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
-    FetchSessionRequest { session_id: request.session_id, epoch, by_id, requested: wanted, forgotten }
+    let mode = ReadMode {
+        read_committed: request.isolation_level == 1,
+        allow_follower: context.version >= FOLLOWER_FETCH_VERSION,
+    };
+    FetchSessionRequest { session_id: request.session_id, epoch, by_id, mode, requested: wanted, forgotten }
 }
 
-/// The state of one partition in a fetch.
+/// The state of one marked partition in a fetch.
 struct PartitionFetch {
+    slot: Slot,
     id: Result<PartitionId, ErrorCode>,
+    /// The shard that owns the partition, if it was found.
+    shard: usize,
+    /// False until `result` is an error of the lookup, or holds the partition's offsets.
+    has_result: bool,
     result: ReadPart,
     /// Size in bytes of the records returned by the last read. Kept for the `min_bytes` check even when a waiting fetch
     /// drops the records to free memory.
@@ -177,6 +187,15 @@ struct PartitionFetch {
 }
 
 impl PartitionFetch {
+    fn set_result(&mut self, result: ReadPart) {
+        self.result = result;
+        self.has_result = true;
+        if self.rack_follower.is_some() {
+            (self.result.records, self.result.aborted_transactions) = (Vec::new(), Vec::new());
+        }
+        self.available_bytes = self.bytes();
+    }
+
     fn bytes(&self) -> usize {
         self.result.records.iter().map(Bytes::len).sum()
     }
@@ -230,19 +249,18 @@ impl PartitionFetch {
     }
 }
 
-/// A Fetch request in progress: the results read so far, and the long polls for new records on the cores that own the
-/// partitions.
+/// A Fetch request in progress, with the results read so far.
 struct InFlightFetch<'a> {
     broker: &'a Broker,
-    client: Rc<Client>,
-    read_committed: bool,
+    context: &'a RequestContext,
+    fetch: Fetch,
+    /// The metadata at the start of the request.
+    image: LocalImage,
+    mode: ReadMode,
     min_bytes: usize,
     max_bytes: usize,
+    /// One element for each marked partition that has been looked up, in the order of the response.
     parts: Vec<PartitionFetch>,
-    groups: Vec<ShardParts<ReadFrom>>,
-    /// The long polls that wait for new records, one entry per core that owns some of the fetched partitions. `None` if
-    /// no poll is pending on that core. In the same order as `groups`, which lists each core's partitions.
-    waits: Vec<Option<LongPoll>>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
 }
@@ -250,125 +268,200 @@ struct InFlightFetch<'a> {
 impl<'a> InFlightFetch<'a> {
     async fn new(
         broker: &'a Broker,
-        context: &RequestContext,
+        context: &'a RequestContext,
         request: &FetchRequest<'_>,
-        fetch: &fetch_session::Fetch,
+        mut fetch: Fetch,
     ) -> InFlightFetch<'a> {
         let image = broker.image();
         let rack = Some(&*request.rack_id).filter(|rack| broker.limits.reads_by_rack && !rack.is_empty());
-        let mut fan_out = FanOut::new(broker);
-        let mut parts = Vec::with_capacity(fetch.requested.len());
-        let yield_budget = YieldBudget::new(broker.io());
-        for (key, wanted) in &fetch.requested {
-            yield_budget.spend(1).await;
-            let found = find(broker, context, &image, key);
-            if let Ok((id, shard)) = found {
-                fan_out.add_to(shard, parts.len(), read_from(id, wanted, context.version));
-            }
-            let id = found.map(|(id, _)| id);
-            // A follower may have evicted the records that are in the remote tier, and only the leader reads that.
-            let is_local = |id: &PartitionId| wanted.offset >= image.remote.pointer(id.topic_id, id.partition).end;
-            let rack_follower = id
-                .ok()
-                .zip(rack)
-                .filter(|(id, _)| is_local(id))
-                .and_then(|(id, rack)| follower_in_rack(rack, broker, &image, id));
-            parts.push(PartitionFetch {
-                id,
-                result: failed(id.err().unwrap_or(ErrorCode::None)),
-                available_bytes: 0,
-                rack_follower,
-            });
+        let routing = Routing {
+            image_offset: image.offset,
+            connection: (broker.io().core(), context.client.connection_id),
+            rack: rack.map(|rack| crc32c::crc32c(rack.as_bytes())),
+        };
+        if fetch.partitions.subscription.set_routing(routing) && !planted!(LostMarkOfMetadata) {
+            fetch.partitions.subscription.mark_all();
         }
-        if rack.is_some() {
-            cancel_repeated_redirect(context, fetch, &mut parts);
+        fetch.partitions.subscription.receive_marks();
+        if broker.io().is_simulated() {
+            full_scan::check_routing(broker, context, rack, &fetch.partitions);
         }
-        let groups = fan_out.into_groups();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes);
         // A response larger than the quota of all windows together could never be sent.
         let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);
         let max_bytes = max_bytes.min(max);
-        let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes);
-        let waits = groups.iter().map(|_| None).collect();
-        InFlightFetch {
+        let mut in_flight = InFlightFetch {
             broker,
-            client: context.client.clone(),
-            read_committed: request.isolation_level == 1,
-            min_bytes,
+            context,
+            mode: fetch.partitions.mode(),
+            fetch,
+            image,
+            min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_bytes,
-            parts,
-            groups,
-            waits,
+            parts: Vec::new(),
             memory: RecordMemory::new(broker.core.memory_budget()),
+        };
+        in_flight.look_up_marked().await;
+        in_flight.choose_rack_followers(rack).await;
+        in_flight
+    }
+
+    fn partition_count(&self) -> usize {
+        self.fetch.partitions.subscription.len()
+    }
+
+    fn entry(&self, part: &PartitionFetch) -> &FetchEntry {
+        &self.fetch.partitions.subscription[part.slot]
+    }
+
+    /// Adds the partitions that have been marked since the last call to `parts`, and authorizes them.
+    async fn look_up_marked(&mut self) {
+        let subscription = &self.fetch.partitions.subscription;
+        let added = &subscription.marked()[self.parts.len()..];
+        if added.is_empty() {
+            return;
+        }
+        self.parts.reserve(added.len());
+        let yield_budget = YieldBudget::new(self.broker.io());
+        for slot in added {
+            yield_budget.spend(1).await;
+            let found = find(self.broker, self.context, &self.image, &subscription[*slot].key);
+            self.parts.push(PartitionFetch {
+                slot: *slot,
+                id: found.map(|(id, _)| id),
+                shard: found.map_or(0, |(_, shard)| shard),
+                has_result: found.is_err(),
+                result: ReadPart::rejected(found.err().unwrap_or(ErrorCode::None)),
+                available_bytes: 0,
+                rack_follower: None,
+            });
+        }
+        let position = |part: &PartitionFetch| subscription[part.slot].position();
+        if !self.parts.is_sorted_by_key(position) {
+            self.parts.sort_by_cached_key(position);
         }
     }
 
-    /// Returns by shard the fetch offsets that have been uploaded, and so may have been evicted.
-    fn uploaded_positions(&self, image: &MetadataImage) -> Vec<(usize, ReadPositions)> {
-        let of_shard = |group: &ShardParts<ReadFrom>| {
-            let is_uploaded = |it: &&ReadFrom| it.offset < image.remote.pointer(it.id.topic_id, it.id.partition).end;
-            let offsets: Vec<_> = group.parts.iter().filter(is_uploaded).map(|it| (it.id, it.offset)).collect();
-            (!offsets.is_empty()).then_some((group.shard, ReadPositions::Offsets(offsets)))
-        };
-        self.groups.iter().filter_map(of_shard).collect()
+    /// Chooses a follower in the client's `rack` for each marked partition. Such a partition stays marked, so that no
+    /// partition that is marked later in this fetch can have one.
+    async fn choose_rack_followers(&mut self, rack: Option<&str>) {
+        let yield_budget = YieldBudget::new(self.broker.io());
+        for part in &mut self.parts {
+            yield_budget.spend(1).await;
+            let requested = &mut self.fetch.partitions.subscription[part.slot].value;
+            let choose = |(id, rack)| follower_in_rack(rack, self.broker, &self.image, id, requested.params.offset);
+            part.rack_follower = part.id.ok().zip(rack).and_then(choose);
+            requested.has_rack_follower = part.rack_follower.is_some();
+        }
+        if rack.is_some() {
+            self.cancel_repeated_redirect();
+        }
     }
 
-    /// Reads all partitions of the fetch. Reads again while the only records to return are an oversized batch that
+    /// Makes the leader serve a fetch itself instead of redirecting the client to preferred read replicas a second time.
+    ///
+    /// This applies if the client requests exactly the offsets for which it was last redirected. That suggests that it
+    /// could not read from those replicas.
+    fn cancel_repeated_redirect(&mut self) {
+        let checksum = |part: &PartitionFetch| {
+            let id = part.rack_follower.and(part.id.ok())?;
+            let offset = self.entry(part).value.params.offset;
+            Some(crc32c::crc32c(&[&id.topic_id.0[..], &id.partition.to_le_bytes(), &offset.to_le_bytes()].concat()))
+        };
+        let sum = self.parts.iter().filter_map(checksum).reduce(u32::wrapping_add);
+        if sum.is_some_and(|sum| self.context.client.last_redirect.replace(sum) == sum) {
+            self.parts.iter_mut().for_each(|part| part.rack_follower = None);
+        }
+    }
+
+    /// Returns by shard the offsets that `select` picks, out of the partitions that were found.
+    fn offsets_by_shard(
+        &self,
+        select: impl Fn(PartitionId, &PartitionFetch) -> Option<i64>,
+    ) -> Vec<ShardParts<(PartitionId, i64)>> {
+        let mut fan_out = FanOut::new(self.broker);
+        for (position, part) in self.parts.iter().enumerate() {
+            if let Some(selected) = part.id.ok().and_then(|id| Some((id, select(id, part)?))) {
+                fan_out.add_to(part.shard, position, selected);
+            }
+        }
+        fan_out.into_groups()
+    }
+
+    /// Returns by shard the fetch offsets that have been uploaded, and so may have been evicted.
+    fn uploaded_positions(&self) -> Vec<(usize, ReadPositions)> {
+        let uploaded = |id: PartitionId, part: &PartitionFetch| {
+            let offset = self.entry(part).value.params.offset;
+            (offset < self.image.remote.pointer(id.topic_id, id.partition).end).then_some(offset)
+        };
+        self.offsets_by_shard(uploaded).into_iter().map(|it| (it.shard, ReadPositions::Offsets(it.parts))).collect()
+    }
+
+    /// Reads all marked partitions. Reads again while the only records to return are an oversized batch that
     /// waits for memory. A shard waits only briefly, because it cannot tell whether the fetch holds the memory itself.
     async fn read_all(&mut self) -> Result<(), ConnectionError> {
         let deadline = self.broker.io().coarse_now() + limits::OVERSIZED_FETCH_WAIT;
         loop {
-            self.read(0..self.groups.len()).await?;
+            self.fetch.partitions.subscription.receive_marks();
+            self.look_up_marked().await;
+            let groups = self.plan_reads();
+            self.read(groups).await?;
             let awaits_memory = self.parts.iter().any(|part| part.result.awaits_memory) && self.bytes() == 0;
-            if !awaits_memory || self.client.is_closing() || self.broker.io().now() >= deadline {
+            if !awaits_memory || self.context.client.is_closing() || self.broker.io().now() >= deadline {
                 return Ok(());
             }
         }
     }
 
-    /// Reads the fetched partitions, sending one concurrent request to each CPU core that owns some of them.
-    /// `self.groups` lists the partitions grouped by core, and `groups` selects which of its entries to read.
+    /// Returns the partitions that need a read, by shard. The others get their known offsets as their result.
+    fn plan_reads(&mut self) -> Vec<ShardParts<ReadFrom>> {
+        let mut fan_out = FanOut::new(self.broker);
+        for (position, part) in self.parts.iter_mut().enumerate() {
+            let Ok(id) = part.id else { continue };
+            let entry = &self.fetch.partitions.subscription[part.slot];
+            match entry.offsets_if_at_end(self.mode) {
+                Some(offsets) => part.set_result(at_end(offsets)),
+                None => fan_out.add_to(part.shard, position, read_from(id, &entry.value.params, self.mode)),
+            }
+        }
+        fan_out.into_groups()
+    }
+
+    /// Sends one concurrent request to each shard in `groups`, and stores the results.
     ///
     /// Memory for the records is reserved once, and divided among the cores in proportion to the bytes requested from
     /// each. With separate reservations, one core could repeatedly get no memory and never return records.
-    async fn read(&mut self, groups: Range<usize>) -> Result<(), ConnectionError> {
-        let requested = |group: &ShardParts<ReadFrom>| {
-            let requested = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
-            requested.min(self.max_bytes)
+    async fn read(&mut self, groups: Vec<ShardParts<ReadFrom>>) -> Result<(), ConnectionError> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let wanted = |parts: &[ReadFrom]| {
+            parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add).min(self.max_bytes)
         };
-        let wanted: Vec<usize> = self.groups[groups.clone()].iter().map(requested).collect();
-        let all: usize = wanted.iter().sum();
+        let all: usize = groups.iter().map(|group| wanted(&group.parts)).sum();
         let memory = self.memory.try_reserve(all.min(self.max_bytes));
-        let first_whole = memory.is_some();
         let share = |wanted: usize| match memory.unwrap_or(0) {
             memory if memory >= all => wanted,
             memory => (wanted as u128 * memory as u128 / all as u128) as usize,
         };
-        let send = |(group, wanted): (&ShardParts<ReadFrom>, usize)| {
-            let (read_committed, max_bytes, parts) = (self.read_committed, share(wanted), group.parts.clone());
-            let read = Read { read_committed, max_bytes, min_one_batch: first_whole, parts };
-            self.broker.core.request(group.shard, Request::Read(read))
+        let send = |ShardParts { shard, positions, parts }: ShardParts<ReadFrom>| {
+            let read_committed = self.mode.read_committed;
+            let read =
+                Read { read_committed, max_bytes: share(wanted(&parts)), min_one_batch: memory.is_some(), parts };
+            let slots = positions.iter().map(|position| self.parts[*position].slot).collect();
+            let watcher = Watcher { marks: self.fetch.partitions.subscription.marks().clone(), slots };
+            (positions, self.broker.core.request(shard, Request::Fetch(read, watcher)))
         };
-        let replies: Vec<Receiver<Reply>> = self.groups[groups.clone()].iter().zip(wanted).map(send).collect();
-        for (group, reply) in groups.zip(replies) {
-            self.store_results(group, reply.await)?;
+        for (positions, reply) in groups.into_iter().map(send).collect::<Vec<_>>() {
+            let Some(Reply::Fetch(results, observations)) = reply.await else { return Err(ConnectionError::Stopping) };
+            assert_eq!(results.len(), positions.len(), "a shard returns one result per partition");
+            for ((position, result), observation) in positions.into_iter().zip(results).zip(observations) {
+                let part = &mut self.parts[position];
+                self.fetch.partitions.subscription[part.slot].observation = observation;
+                part.set_result(result);
+            }
         }
         self.settle_memory();
-        Ok(())
-    }
-
-    fn store_results(&mut self, group: usize, reply: Option<Reply>) -> Result<(), ConnectionError> {
-        let Some(Reply::Read(results)) = reply else { return Err(ConnectionError::Stopping) };
-        let positions = &self.groups[group].positions;
-        assert_eq!(results.len(), positions.len(), "a shard returns one result per partition");
-        for (position, result) in positions.iter().zip(results) {
-            let part = &mut self.parts[*position];
-            part.result = result;
-            if part.rack_follower.is_some() {
-                (part.result.records, part.result.aborted_transactions) = (Vec::new(), Vec::new());
-            }
-            part.available_bytes = part.bytes();
-        }
         Ok(())
     }
 
@@ -400,8 +493,8 @@ impl<'a> InFlightFetch<'a> {
         let has_error = |part: &PartitionFetch| part.id.is_ok() && part.result.error != ErrorCode::None;
         let has_remote_records = |part: &PartitionFetch| part.result.is_remote && part.available_bytes > 0;
         let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent() || has_remote_records(part);
-        let is_truncated = |part: &PartitionFetch| part.is_truncated(self.read_committed);
-        self.groups.is_empty()
+        let is_truncated = |part: &PartitionFetch| part.is_truncated(self.mode.read_committed);
+        (self.parts.len() == self.partition_count() && self.parts.iter().all(|part| part.id.is_err()))
             || self.parts.iter().any(urgent)
             || self.available_bytes() >= self.min_bytes
             || (self.available_bytes() > 0 && self.parts.iter().any(is_truncated))
@@ -413,10 +506,12 @@ impl<'a> InFlightFetch<'a> {
     /// Records already read are dropped during the wait. Otherwise waiting fetches could hold all the memory and starve
     /// those that could complete. A disconnect cancels the wait but never a read in progress, because the read would
     /// still use memory after its reservation was released.
-    async fn wait_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
-        let (io, client) = (self.broker.io(), &context.client);
+    async fn wait_until(&mut self, deadline: Instant) -> Result<(), ConnectionError> {
+        let (io, client) = (self.broker.io(), &self.context.client);
+        let mut has_dropped_records = false;
         while !client.is_closing() && !self.is_satisfied() && io.now() < deadline {
-            let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), self.parts.len(), deadline);
+            let budget = self.broker.core.memory_budget();
+            let wait_deadline = self.context.wait_deadline(budget, self.partition_count(), deadline);
             if self.memory.has_shortfall() {
                 let (Ok(until) | Err(until)) = wait_deadline;
                 if client.unless_closing(self.memory.wait(io.sleep_until(until))).await != Some(true) {
@@ -431,86 +526,41 @@ impl<'a> InFlightFetch<'a> {
                 }
                 return self.read_all().await;
             }
+            has_dropped_records = self.available_bytes() > 0;
             self.release_records();
-            self.register_waits(deadline);
-            let Some(group) = client.unless_closing(self.wait_for_records()).await.transpose()? else { break };
-            if self.min_bytes > 1 {
-                // Other shards may also have new records, though too few to end their own waits.
-                self.waits.iter_mut().for_each(|waits| *waits = None);
-                self.read_all().await?;
-                continue;
+            let missing = self.min_bytes - self.available_bytes();
+            let loads = self.offsets_by_shard(|_, part| part.result.loading_offset);
+            let marks = self.fetch.partitions.subscription.marks();
+            if client.unless_closing(wait_for_change(self.broker, marks, missing, loads, deadline)).await.is_none() {
+                break;
             }
-            self.read(group..group + 1).await?;
+            self.read_all().await?;
         }
-        // Cancel the remaining waits.
-        self.waits.iter_mut().for_each(|waits| *waits = None);
         if client.is_closing() {
             self.release_records();
-        } else if self.bytes() < self.available_bytes() {
-            self.read_all().await?;
+        } else if has_dropped_records && self.memory.has_shortfall() {
             let soon = io.sleep_until(io.now() + limits::WAIT_WITHOUT_MEMORY);
-            if self.memory.has_shortfall() && client.unless_closing(self.memory.wait(soon)).await == Some(true) {
+            if client.unless_closing(self.memory.wait(soon)).await == Some(true) {
                 self.read_all().await?;
             }
         }
         Ok(())
     }
 
-    /// Asks each core that owns some of the fetched partitions to reply when new records arrive.
-    ///
-    /// The bytes still needed to reach `min_bytes` are divided evenly among these cores. A core replies once it has
-    /// that many new bytes, or at `deadline`.
-    fn register_waits(&mut self, deadline: Instant) {
-        let missing = self.min_bytes.saturating_sub(self.available_bytes()).max(1);
-        let min_bytes = missing.div_ceil(self.groups.len()) as u64;
-        for (group, waits) in self.groups.iter().zip(&mut self.waits) {
-            if waits.is_some() {
-                continue;
-            }
-            let known_end = |position: &usize| {
-                let PartitionFetch { id, result, .. } = &self.parts[*position];
-                let end = if self.read_committed { result.last_stable_offset } else { result.high_watermark };
-                (
-                    id.expect("only partitions that were found in the metadata are sent to a shard"),
-                    result.loading_offset.unwrap_or(end),
-                )
-            };
-            let parts = group.positions.iter().map(known_end).collect();
-            let request = Await { deadline, min_bytes, read_committed: self.read_committed, parts };
-            *waits = Some(self.broker.core.wait(group.shard, Request::Await(request)));
-        }
-    }
-
-    /// Waits until one of the cores that own the fetched partitions reports new records or a timeout. Returns that
-    /// core's index in `groups`, which lists each core's partitions.
-    async fn wait_for_records(&mut self) -> Result<usize, ConnectionError> {
-        let waits = &mut self.waits;
-        let (group, reply) = poll_fn(|cx| {
-            for (group, waits) in waits.iter_mut().enumerate() {
-                let Some(receiver) = waits else { continue };
-                if let Poll::Ready(reply) = Future::poll(Pin::new(receiver), cx) {
-                    return Poll::Ready((group, reply));
-                }
-            }
-            Poll::Pending
-        })
-        .await;
-        self.waits[group] = None;
-        reply.map(|_| group).ok_or(ConnectionError::Stopping)
-    }
-
-    /// Fails the partitions whose read permission was revoked since the metadata image `before`, that is, while the
-    /// fetch waited.
-    fn drop_revoked(&mut self, context: &RequestContext, before: &MetadataImage) {
-        if !acls_may_have_changed(self.broker, before) {
+    /// Fails the partitions whose read permission was revoked while the fetch waited.
+    async fn drop_revoked(&mut self) {
+        if !acls_may_have_changed(self.broker, &self.image) {
             return;
         }
+        self.fetch.partitions.subscription.mark_all();
+        self.look_up_marked().await;
         for part in &mut self.parts {
-            let Some(topic) = part.id.ok().and_then(|id| before.topics.get(&id.topic_id)) else { continue };
-            if let Err(error) = reauthorize(self.broker, context, before, Operation::Read, Resource::Topic(&topic.name))
-            {
-                *part =
-                    PartitionFetch { id: Err(error), result: failed(error), available_bytes: 0, rack_follower: None };
+            let Some(topic) = part.id.ok().and_then(|id| self.image.topics.get(&id.topic_id)) else { continue };
+            let resource = Resource::Topic(&topic.name);
+            if let Err(error) = reauthorize(self.broker, self.context, &self.image, Operation::Read, resource) {
+                part.id = Err(error);
+                part.rack_follower = None;
+                part.set_result(ReadPart::rejected(error));
             }
         }
     }
@@ -537,27 +587,19 @@ impl<'a> InFlightFetch<'a> {
         self.memory.settle(0);
     }
 
-    fn responses<'r>(
-        &mut self,
-        fetch: &'r fetch_session::Fetch,
-        included: &[bool],
-        version: i16,
-        leaders: &mut LeaderHints<'_>,
-    ) -> Vec<FetchableTopicResponse<'r>> {
-        let mut topics: Vec<FetchableTopicResponse<'r>> = Vec::new();
-        let mut last = None;
-        for ((key, _), (part, included)) in
-            fetch.requested.iter().map(|(key, wanted)| (key, wanted)).zip(self.parts.iter_mut().zip(included))
-        {
-            if !included {
+    /// Records the results in the subscription, and returns those that the response includes, by topic.
+    fn take_results(&mut self, leaders: &mut LeaderHints<'_>) -> Vec<(TopicKey, Vec<PartitionData<'static>>)> {
+        let mut topics: Vec<(TopicKey, Vec<_>)> = Vec::new();
+        for part in self.parts.iter_mut().filter(|part| part.has_result) {
+            if !self.fetch.record_result(part.slot, &part.summary()) {
                 continue;
             }
-            if last != Some(&key.topic) {
-                topics.push(topic_response(&key.topic));
-                last = Some(&key.topic);
+            let key = &self.fetch.partitions.subscription[part.slot].key;
+            let data = partition_data(key.partition, part, self.mode.read_committed, self.context.version, leaders);
+            match topics.last_mut().filter(|(topic, _)| *topic == key.topic) {
+                Some((_, partitions)) => partitions.push(data),
+                None => topics.push((key.topic.clone(), vec![data])),
             }
-            let data = partition_data(key.partition, part, self.read_committed, version, leaders);
-            topics.last_mut().expect("a topic entry was pushed above").partitions.push(data);
         }
         topics
     }
@@ -582,32 +624,21 @@ fn find(
 
 /// Returns an in-sync follower in `rack` if this broker is the leader and is in a different rack (Kafka's
 /// `RackAwareReplicaSelector`).
-fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId) -> Option<i32> {
+fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId, offset: i64) -> Option<i32> {
+    // A follower may have evicted the records that are in the remote tier, and only the leader reads that.
+    if offset < image.remote.pointer(id.topic_id, id.partition).end {
+        return None;
+    }
     let is_in_rack = |id: &i32| image.brokers.get(id).is_some_and(|it| it.rack.as_deref() == Some(rack));
     let state = image.partition(id.topic_id, id.partition)?;
     let is_far = state.leader == broker.node_id() && !is_in_rack(&state.leader);
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
-/// Makes the leader serve a fetch itself instead of redirecting the client to preferred read replicas a second time.
-///
-/// This applies if the client requests exactly the offsets for which it was last redirected. That suggests that it
-/// could not read from those replicas.
-fn cancel_repeated_redirect(context: &RequestContext, fetch: &fetch_session::Fetch, parts: &mut [PartitionFetch]) {
-    let checksum = |(part, (_, wanted)): (&PartitionFetch, &(PartitionKey, FetchParams))| {
-        let id = part.rack_follower.and(part.id.ok())?;
-        Some(crc32c::crc32c(&[&id.topic_id.0[..], &id.partition.to_le_bytes(), &wanted.offset.to_le_bytes()].concat()))
-    };
-    let sum = parts.iter().zip(&fetch.requested).filter_map(checksum).reduce(u32::wrapping_add);
-    if sum.is_some_and(|sum| context.client.last_redirect.replace(sum) == sum) {
-        parts.iter_mut().for_each(|part| part.rack_follower = None);
-    }
-}
-
-fn read_from(id: PartitionId, wanted: &FetchParams, version: i16) -> ReadFrom {
+fn read_from(id: PartitionId, wanted: &FetchParams, mode: ReadMode) -> ReadFrom {
     ReadFrom {
         id,
-        allow_follower: version >= FOLLOWER_FETCH_VERSION,
+        allow_follower: mode.allow_follower,
         current_leader_epoch: wanted.current_leader_epoch,
         last_fetched_epoch: wanted.last_fetched_epoch,
         offset: wanted.offset,
@@ -615,14 +646,15 @@ fn read_from(id: PartitionId, wanted: &FetchParams, version: i16) -> ReadFrom {
     }
 }
 
-fn failed(error: ErrorCode) -> ReadPart {
-    ReadPart::rejected(error)
+/// Returns the result of a read at the visible end of a partition with these offsets.
+fn at_end(PartitionOffsets { high_watermark, last_stable_offset, log_start_offset }: PartitionOffsets) -> ReadPart {
+    ReadPart { high_watermark, last_stable_offset, log_start_offset, ..ReadPart::rejected(ErrorCode::None) }
 }
 
-fn topic_response(key: &TopicKey) -> FetchableTopicResponse<'_> {
+fn topic_response<'k>(key: &'k TopicKey, partitions: Vec<PartitionData<'k>>) -> FetchableTopicResponse<'k> {
     match key {
-        TopicKey::Name(name) => FetchableTopicResponse { topic: Str::Borrowed(name), ..Default::default() },
-        TopicKey::Id(id) => FetchableTopicResponse { topic_id: *id, ..Default::default() },
+        TopicKey::Name(name) => FetchableTopicResponse { topic: Str::Borrowed(name), partitions, ..Default::default() },
+        TopicKey::Id(id) => FetchableTopicResponse { topic_id: *id, partitions, ..Default::default() },
     }
 }
 

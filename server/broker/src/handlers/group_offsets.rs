@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use engine::coordinator::Reply;
 use engine::coordinator::group::{GroupReply, GroupRequest};
+use engine::coordinator::{CoordinatorKind, Reply, Request};
 use engine::io::YieldBudget;
 use engine::metadata::image::MetadataImage;
+use engine::node::coordinators;
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
@@ -90,9 +91,17 @@ pub async fn commit(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     let reply = if topics.is_empty() && !request.topics.is_empty() {
         Reply::Rejected(allowed.err().unwrap_or(ErrorCode::UnknownTopicOrPartition))
     } else {
-        let requested = OffsetCommitRequest { topics, ..request.clone() }.into_static();
-        let requested = GroupRequest::Commit { request: requested, version: context.version };
-        authorize_and_send(broker, context, Operation::Read, &request.group_id, requested).await?
+        match allowed.and_then(|()| coordinators::partition(&broker.core, CoordinatorKind::Group, &request.group_id)) {
+            Ok(id) => {
+                let requested = OffsetCommitRequest { topics, ..request.clone() }.into_static();
+                let requested = GroupRequest::Commit { request: requested, version: context.version };
+                let pending = coordinators::send_to_partition(&broker.core, id, Request::Group(requested));
+                // The coordinator keeps the order of arrival, so the connection's next commit may start.
+                context.turn.take();
+                pending.wait().await?
+            }
+            Err(error) => error.into(),
+        }
     };
     let mut results = match &reply {
         Reply::Group(GroupReply::Commit(response)) => {

@@ -40,6 +40,7 @@ use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
 use crate::stats::report::Traffic;
+use crate::verified_partitions::VerifiedPartitions;
 
 /// The client id under which Kafka's own tools may write internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";
@@ -110,7 +111,7 @@ pub fn try_start(broker: &Broker, context: &RequestContext, completed: &Notify) 
 /// Starts any Produce request. `completed` is notified when the request completes.
 ///
 /// Transactional batches are first verified to belong to an ongoing transaction. Later requests on the connection
-/// cannot overtake them during that check.
+/// cannot overtake them during that check. It waits only for a transaction's first batch in a partition.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
@@ -126,7 +127,7 @@ pub async fn start(
             resolve(broker, &context, &request, &mut progress, &mut parts, &YieldBudget::new(broker.io())).await;
             let mut errors = Vec::new();
             if let Some(transactional_id) = request.transactional_id.as_deref() {
-                errors = verify(broker, transactional_id, context.version, &mut parts).await?;
+                errors = verify(broker, &context, transactional_id, &mut parts).await?;
                 progress.remove_failed(&mut parts, &mut errors);
             }
             progress.pending = Some(send(broker, &context, &request, parts, &progress, &errors, completed));
@@ -296,11 +297,11 @@ impl<'b> ProduceChecks<'b> {
 /// for each of `parts`.
 async fn verify(
     broker: &Broker,
+    context: &RequestContext,
     transactional_id: &str,
-    version: i16,
     parts: &mut [ProducePart],
 ) -> Result<Vec<ErrorCode>, ConnectionError> {
-    let operation = match version {
+    let operation = match context.version {
         IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
         ABORTABLE_ERROR_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
@@ -310,24 +311,41 @@ async fn verify(
         let producer = Producer { id: batch.producer_id(), epoch: batch.producer_epoch() };
         Some((position, TransactionalAppend { id: part.id, producer, first_sequence: batch.base_sequence() }))
     };
-    let (positions, wanted): (Vec<usize>, Vec<TransactionalAppend>) =
-        parts.iter().enumerate().filter_map(wanted).unzip();
+    let mut wanted: Vec<(usize, TransactionalAppend)> = parts.iter().enumerate().filter_map(wanted).collect();
     let mut errors = vec![ErrorCode::None; parts.len()];
-    if wanted.is_empty() {
+    let Some(producer) = wanted.first().map(|(_, append)| append.producer) else { return Ok(errors) };
+    // All transactional batches in a request must come from the same producer.
+    if wanted.iter().any(|(_, other)| other.producer != producer) {
+        wanted.iter().for_each(|(position, _)| errors[*position] = ErrorCode::InvalidProducerIdMapping);
         return Ok(errors);
     }
-    // All transactional batches in a request must come from the same producer.
-    let mixed = wanted.iter().any(|other| other.producer != wanted[0].producer);
-    let verified = match mixed {
-        true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
-        false => verification::verify(broker, transactional_id, operation, &wanted).await?,
-    };
-    for (position, verified) in positions.into_iter().zip(verified) {
-        match verified {
-            Ok(guard) => parts[position].guard = guard,
-            Err(error) => errors[position] = error,
+    let ends = broker.core.transaction_ends(producer.id);
+    let known = context.client.verified_partitions.take().filter(|known| known.is_current(producer, ends));
+    let mut known =
+        known.unwrap_or_else(|| Box::new(VerifiedPartitions::new(producer, ends, &broker.connection_caches)));
+    wanted.retain(|(position, append)| {
+        let Some(guard) = known.guard(append.id, append.first_sequence) else { return true };
+        known.insert(append.id, append.first_sequence, guard);
+        parts[*position].guard = guard;
+        false
+    });
+    if !wanted.is_empty() {
+        let appends: Vec<TransactionalAppend> = wanted.iter().map(|(_, append)| *append).collect();
+        let verified = verification::verify(broker, transactional_id, operation, &appends).await?;
+        for ((position, append), verified) in wanted.into_iter().zip(verified) {
+            match verified {
+                Ok(guard) => {
+                    known.insert(append.id, append.first_sequence, guard);
+                    parts[position].guard = guard;
+                }
+                Err(error) => {
+                    known.remove(append.id);
+                    errors[position] = error;
+                }
+            }
         }
     }
+    context.client.verified_partitions.set(Some(known));
     Ok(errors)
 }
 

@@ -1,15 +1,40 @@
-//! What Fetch and ShareFetch have in common: the wait for evicted records, and the memory accounting for fetched
+//! What Fetch and ShareFetch have in common: the waits for new and for evicted records, and the memory accounting for fetched
 //! records, from when they are read until the response is written.
 //!
 //! Invariant: a read starts only after memory is reserved for the requested size, or at least for one batch of the
 //! default maximum size. A fetch that gets no memory waits its turn, and returns no records if it times out first.
 
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+
+use engine::fetching::watch::Marks;
+use engine::io::Instant;
 use engine::memory::{Class, MemoryBudget, Reservation};
-use engine::shard::message::{ReadPositions, Request};
+use engine::shard::message::{PartitionId, ReadPositions, Request};
 use futures_lite::future;
 
+use super::route::ShardParts;
 use crate::broker::Broker;
 use crate::request::RequestContext;
+
+/// Waits until `marks` report `min_bytes` (at least 1) of new records or another change, until the load of one of the
+/// offsets in `loads` from the remote tier has ended, or until `deadline`.
+pub async fn wait_for_change(
+    broker: &Broker,
+    marks: &Marks,
+    min_bytes: usize,
+    loads: Vec<ShardParts<(PartitionId, i64)>>,
+    deadline: Instant,
+) {
+    let send = |group: ShardParts<_>| broker.core.wait(group.shard, Request::AwaitLoads(group.parts, deadline));
+    let mut loads: Vec<_> = loads.into_iter().map(send).collect();
+    let loaded = poll_fn(|cx| {
+        let has_ended = loads.iter_mut().any(|load| Pin::new(load).poll(cx).is_ready());
+        if has_ended { Poll::Ready(()) } else { Poll::Pending }
+    });
+    future::or(marks.wait(min_bytes as u64), future::or(loaded, broker.io().sleep_until(deadline))).await;
+}
 
 /// Lets each shard in `positions` load the evicted records that a fetch of `partitions` partitions is about to read,
 /// and waits for the shards, which limit the time (tiered storage TS19). The fetch holds no records meanwhile.

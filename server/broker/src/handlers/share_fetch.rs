@@ -1,8 +1,8 @@
 //! Handlers for ShareFetch and ShareAcknowledge (KIP-932), with which share group members acquire and acknowledge
 //! records.
 //!
-//! The share session ([`ShareSessions`]) determines the partitions. Records are acquired from one shard after another,
-//! within the client's limits. If there are none, the handler waits for a shard to report that some may be available. A
+//! The share session ([`ShareSessions`]) determines the partitions. Records are acquired from the marked ones, shard after
+//! shard, within the client's limits. If there are none, the handler waits for a shard to mark a partition. A
 //! request's acknowledgements are sent before it acquires records, and are durable before it responds. A
 //! ShareFetch that renews locks (KIP-1222) acquires nothing and does not wait.
 //!
@@ -12,17 +12,15 @@
 //! [`ShareSessions`]: engine::sharing::session::ShareSessions
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use bytes::Bytes;
+use engine::fetching::subscription::Routing;
+use engine::fetching::watch::Slot;
 use engine::io::local::Receiver;
 use engine::io::{Instant, YieldBudget};
 use engine::metadata::configs::resource_configs::{self, ResourceKind};
-use engine::metadata::image::MetadataImage;
-use engine::node::LongPoll;
+use engine::metadata::image::{LocalImage, MetadataImage};
 use engine::protocol::messages::share_acknowledge::{
     self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
@@ -32,16 +30,16 @@ use engine::protocol::messages::share_fetch::{
 use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
     Acknowledgement, AcquireMode, PartitionId, RENEW, ReadPositions, Reply, Request, ShareAcknowledge, ShareAcquire,
-    ShareAcquired, ShareAwait, SharePartitionIds, ShareRejection, Span,
+    ShareAcquired, ShareObservation, SharePartitionIds, ShareRejection, Span, Watcher,
 };
 use engine::sharing::session::{
-    FINAL_EPOCH, Key, SessionKey, ShareFetchAction, ShareResultSummary, ShareSessionRequest,
+    FINAL_EPOCH, Key, SessionKey, ShareFetch, ShareFetchAction, ShareResultSummary, ShareSessionRequest, ShareWatches,
 };
 
-use super::records::{RecordMemory, prepare_remote_reads};
+use super::records::{RecordMemory, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
-use crate::handlers::access::{authorize, reauthorize};
+use crate::handlers::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::limits;
 use crate::quota::QuotaType;
 use crate::request::{ConnectionError, RequestContext, Response};
@@ -102,9 +100,9 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let deadline = context.client.fetch_deadline(broker.io().now(), request.max_wait_ms);
     let opened =
         broker.share_sessions.borrow_mut().begin(session_request(&request, &session, context.client.connection_id));
-    let wanted = match opened {
-        Ok(ShareFetchAction::Fetch(wanted)) => wanted,
-        Ok(ShareFetchAction::Final) => Vec::new(),
+    let fetch = match opened {
+        Ok(ShareFetchAction::Fetch(fetch)) => fetch,
+        Ok(ShareFetchAction::Final) => ShareFetch::default(),
         Err(ErrorCode::ShareSessionLimitReached) => {
             // The client retries immediately, so delay the error. Keep the delay short, since a session slot may free
             // up soon.
@@ -116,20 +114,22 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     };
     let acknowledging =
         start_acknowledging(broker, context, &session, &acknowledged_in_fetch(&request), request.is_renew_ack).await;
-    let image = broker.image();
-    let fetched = if request.is_renew_ack { &[] } else { &wanted[..] };
-    let mut in_flight = InFlightShareFetch::new(broker, context, &request, mode, &session, fetched).await;
-    prepare_remote_reads(broker, context, in_flight.parts.len(), in_flight.tiered_positions(&image)).await;
-    in_flight.acquire_until(context, deadline).await?;
+    let mut in_flight = InFlightShareFetch::new(broker, context, &request, mode, &session, fetch);
+    if !request.is_renew_ack {
+        in_flight.look_up_marked(context).await;
+        prepare_remote_reads(broker, context, in_flight.fetch.subscription.len(), in_flight.tiered_positions()).await;
+        in_flight.acquire_until(context, deadline).await?;
+    }
     let acknowledged = acknowledging.results().await?;
     // Permissions may have been revoked during the wait. The acquired records return to the group when their locks are
     // released.
-    if let Some(error) = revoked(broker, context, &image, &session, &wanted) {
+    if let Some(error) = in_flight.revoked(context) {
         return reject(error);
     }
     if context.client.is_closing() {
         // The session may have been closed before these records were acquired.
-        release(broker, &session, Some(global_connection_id(broker, context.client.connection_id)), &wanted);
+        let keys: Vec<Key> = in_flight.fetch.subscription.iter().map(|(_, entry)| entry.key).collect();
+        release(broker, &session, Some(in_flight.connection), &keys);
     }
     if request.share_session_epoch == FINAL_EPOCH {
         close(broker, &session);
@@ -140,7 +140,7 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Fetch, bytes as f64));
     }
     in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
-    let response = in_flight.response(context, request.share_session_epoch, &acknowledged).await;
+    let response = in_flight.response(context, &acknowledged).await;
     let response = context.respond(&response)?;
     in_flight.memory.force_settle(bytes);
     Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..response })
@@ -162,20 +162,6 @@ fn lock_ms(broker: &Broker, group: &str) -> i32 {
     let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned())).unwrap_or(&none);
     let values = image.broker_values(broker.settings());
     i32::try_from(resource_configs::number("share.record.lock.duration.ms", settings, &values)).unwrap_or(i32::MAX)
-}
-
-/// Rechecks the ACLs for a ShareFetch that has been waiting. Returns an authorization error if the client has lost read
-/// access to the group or a topic. `before` is the cluster metadata from before the wait.
-fn revoked(
-    broker: &Broker,
-    context: &RequestContext,
-    before: &MetadataImage,
-    session: &SessionKey,
-    wanted: &[Key],
-) -> Option<ErrorCode> {
-    let topics = wanted.iter().filter_map(|key| before.topics.get(&key.0)).map(|topic| Resource::Topic(&topic.name));
-    let mut resources = topics.chain([Resource::Group(&session.group)]);
-    resources.find_map(|resource| reauthorize(broker, context, before, Operation::Read, resource).err())
 }
 
 fn session_request(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u64) -> ShareSessionRequest {
@@ -300,10 +286,13 @@ fn check(batches: &[Acknowledgement], is_renew_ack: bool) -> Result<(), ErrorCod
     Ok(())
 }
 
-/// The state of one partition in a share fetch.
+/// The state of one marked partition in a share fetch.
 struct PartitionFetch {
+    slot: Slot,
     key: Key,
     id: Result<PartitionId, ErrorCode>,
+    /// The offset that the partition waits for, if it is being loaded from the remote tier.
+    loading_offset: Option<i64>,
     acquisition: Option<ShareAcquired>,
 }
 
@@ -343,11 +332,13 @@ impl PartitionFetch {
 struct InFlightShareFetch<'a> {
     broker: &'a Broker,
     session: &'a SessionKey,
+    fetch: ShareFetch,
+    /// The metadata at the start of the request.
+    image: LocalImage,
+    /// The session epoch of the request.
+    epoch: i32,
+    /// One element for each marked partition that has been looked up, in the order of acquisition.
     parts: Vec<PartitionFetch>,
-    groups: Vec<ShardParts<PartitionId>>,
-    /// This fetch's long polls for new records, one per CPU core that owns some of its partitions. An entry is `None`
-    /// if no poll is pending on that core. `waits[i]` covers the partitions in `groups[i]`.
-    waits: Vec<Option<LongPoll>>,
     max_bytes: usize,
     min_bytes: usize,
     max_records: i64,
@@ -360,35 +351,29 @@ struct InFlightShareFetch<'a> {
 }
 
 impl<'a> InFlightShareFetch<'a> {
-    async fn new(
+    fn new(
         broker: &'a Broker,
         context: &RequestContext,
         request: &ShareFetchRequest<'_>,
         mode: AcquireMode,
         session: &'a SessionKey,
-        wanted: &[Key],
+        mut fetch: ShareFetch,
     ) -> InFlightShareFetch<'a> {
         let image = broker.image();
-        let mut fan_out = FanOut::new(broker);
-        let mut parts = Vec::with_capacity(wanted.len());
-        let yield_budget = YieldBudget::new(broker.io());
-        for key in wanted {
-            yield_budget.spend(1).await;
-            let id = find(broker, context, &image, *key);
-            if let Ok(id) = id {
-                fan_out.add(id, parts.len(), id);
-            }
-            parts.push(PartitionFetch { key: *key, id, acquisition: None });
+        let connection = (broker.io().core(), context.client.connection_id);
+        // The group's configs decide which records it can acquire, so the shards must look again too.
+        if fetch.subscription.set_routing(Routing { image_offset: image.offset, connection, rack: None }) {
+            fetch.subscription.invalidate_all();
         }
         let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes).min(max);
-        let groups = fan_out.into_groups();
         InFlightShareFetch {
             broker,
             session,
-            parts,
-            waits: groups.iter().map(|_| None).collect(),
-            groups,
+            fetch,
+            image,
+            epoch: request.share_session_epoch,
+            parts: Vec::new(),
             max_bytes,
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_records: request.max_records.into(),
@@ -400,30 +385,72 @@ impl<'a> InFlightShareFetch<'a> {
         }
     }
 
-    /// Returns by shard the partitions that have records in the remote tier.
-    fn tiered_positions(&self, image: &MetadataImage) -> Vec<(usize, ReadPositions)> {
-        let of_shard = |group: &ShardParts<PartitionId>| {
-            let is_tiered = |id: &PartitionId| image.remote.pointer(id.topic_id, id.partition).has_records();
-            let ids: Vec<_> = group.parts.iter().copied().filter(is_tiered).collect();
-            (!ids.is_empty()).then(|| (group.shard, ReadPositions::ShareGroup(self.session.group.clone(), ids)))
-        };
-        self.groups.iter().filter_map(of_shard).collect()
+    /// Adds the partitions that have been marked since the last call to `parts`, and authorizes them.
+    async fn look_up_marked(&mut self, context: &RequestContext) {
+        self.fetch.subscription.receive_marks();
+        let subscription = &self.fetch.subscription;
+        let added = &subscription.marked()[self.parts.len()..];
+        if added.is_empty() {
+            return;
+        }
+        let yield_budget = YieldBudget::new(self.broker.io());
+        for slot in added {
+            yield_budget.spend(1).await;
+            let key = subscription[*slot].key;
+            let id = find(self.broker, context, &self.image, key);
+            self.parts.push(PartitionFetch { slot: *slot, key, id, loading_offset: None, acquisition: None });
+        }
+        self.parts.sort_by_cached_key(|part| subscription[part.slot].position());
+        // Rotate, so that each request starts with a different partition.
+        let first = usize::try_from(self.epoch).unwrap_or(0) % self.parts.len();
+        self.parts.rotate_left(first);
+    }
+
+    /// Returns by shard the values that `select` picks, out of the partitions that were found.
+    fn by_shard<T>(&self, select: impl Fn(PartitionId, &PartitionFetch) -> Option<T>) -> Vec<ShardParts<T>> {
+        let mut fan_out = FanOut::new(self.broker);
+        for (position, part) in self.parts.iter().enumerate() {
+            if let Some((id, selected)) = part.id.ok().and_then(|id| Some((id, select(id, part)?))) {
+                fan_out.add(id, position, selected);
+            }
+        }
+        fan_out.into_groups()
+    }
+
+    /// Returns by shard the marked partitions that have records in the remote tier.
+    fn tiered_positions(&self) -> Vec<(usize, ReadPositions)> {
+        let tiered =
+            self.by_shard(|id, _| self.image.remote.pointer(id.topic_id, id.partition).has_records().then_some(id));
+        tiered
+            .into_iter()
+            .map(|it| (it.shard, ReadPositions::ShareGroup(self.session.group.clone(), it.parts)))
+            .collect()
+    }
+
+    /// Returns an authorization error if the client has lost read access to the group or a topic during the request.
+    fn revoked(&self, context: &RequestContext) -> Option<ErrorCode> {
+        acls_may_have_changed(self.broker, &self.image).then_some(())?;
+        let topics = self.fetch.subscription.iter().filter_map(|(_, entry)| self.image.topics.get(&entry.key.0));
+        let mut resources =
+            topics.map(|topic| Resource::Topic(&topic.name)).chain([Resource::Group(&self.session.group)]);
+        resources.find_map(|resource| reauthorize(self.broker, context, &self.image, Operation::Read, resource).err())
     }
 
     /// Acquires records for the share group member, waiting for them until `deadline` or until the client disconnects.
     /// An acquisition in progress is never cancelled, because the records that it locks could then not be released.
     async fn acquire_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
-        if self.groups.is_empty() {
+        let partitions = self.fetch.subscription.len();
+        if self.parts.len() == partitions && self.parts.iter().all(|part| part.id.is_err()) {
             return Ok(());
         }
         let (io, client) = (self.broker.io(), &context.client);
         loop {
             let has_timed_out = io.now() >= deadline;
-            self.acquire(if has_timed_out { 0 } else { self.min_bytes }).await?;
+            self.acquire(context, if has_timed_out { 0 } else { self.min_bytes }).await?;
             if has_timed_out || self.max_records <= 0 || self.is_satisfied() {
                 return Ok(());
             }
-            let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), self.parts.len(), deadline);
+            let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), partitions, deadline);
             if self.memory.has_shortfall() {
                 let (Ok(until) | Err(until)) = wait_deadline;
                 if client.unless_closing(self.memory.wait(io.sleep_until(until))).await != Some(true) {
@@ -433,11 +460,13 @@ impl<'a> InFlightShareFetch<'a> {
             }
             if let Err(soon) = wait_deadline {
                 return match client.unless_closing(io.sleep_until(soon)).await {
-                    Some(()) => self.acquire(0).await,
+                    Some(()) => self.acquire(context, 0).await,
                     None => Ok(()),
                 };
             }
-            if client.unless_closing(self.wait(deadline)).await.transpose()?.is_none() {
+            let loads = self.by_shard(|id, part| Some((id, part.loading_offset?)));
+            let changed = wait_for_change(self.broker, self.fetch.subscription.marks(), 1, loads, deadline);
+            if client.unless_closing(changed).await.is_none() {
                 return Ok(());
             }
         }
@@ -445,19 +474,23 @@ impl<'a> InFlightShareFetch<'a> {
 
     /// Acquires the currently available records for the share group member, asking the cores that own the partitions
     /// one after another.
-    async fn acquire(&mut self, min_bytes: usize) -> Result<(), ConnectionError> {
+    async fn acquire(&mut self, context: &RequestContext, min_bytes: usize) -> Result<(), ConnectionError> {
+        self.look_up_marked(context).await;
+        let groups = self.by_shard(|id, part| (part.acquisition.is_none() || !self.is_at_end(part.slot)).then_some(id));
+        if groups.is_empty() {
+            return Ok(());
+        }
         // Acquire nothing without memory. The caller waits for memory and retries.
         let Some(mut bytes_left) = self.memory.try_reserve(self.max_bytes) else { return Ok(()) };
         let mut records_left = self.max_records;
-        for group in 0..self.groups.len() {
-            if group > 0 && bytes_left == 0 {
+        for ShardParts { shard, positions, parts } in groups {
+            if bytes_left == 0 && self.bytes() > 0 {
                 break;
             }
-            let ShardParts { shard, parts, .. } = &self.groups[group];
             let wanted = ShareAcquire {
                 group: self.session.group.clone(),
                 member: self.session.member.clone(),
-                ids: parts.clone(),
+                ids: parts,
                 max_bytes: bytes_left,
                 min_bytes,
                 max_records: records_left,
@@ -465,15 +498,20 @@ impl<'a> InFlightShareFetch<'a> {
                 batch_size: self.batch_size,
                 connection: self.connection,
             };
-            let reply = self.broker.core.request(*shard, Request::ShareAcquire(wanted)).await;
-            let Some(Reply::ShareAcquire(acquisition)) = reply else { return Err(ConnectionError::Stopping) };
-            let positions = self.groups[group].positions.clone();
-            for (position, acquisition) in positions.into_iter().zip(acquisition) {
+            let slots = positions.iter().map(|position| self.parts[*position].slot).collect();
+            let watcher = Watcher { marks: self.fetch.subscription.marks().clone(), slots };
+            let reply = self.broker.core.request(shard, Request::ShareAcquire(wanted, watcher)).await;
+            let Some(Reply::ShareAcquire(results)) = reply else { return Err(ConnectionError::Stopping) };
+            for (position, (acquisition, observation)) in positions.into_iter().zip(results) {
                 if let ShareAcquired::Records { records, acquired } = &acquisition {
                     bytes_left = bytes_left.saturating_sub(records.iter().map(Bytes::len).sum());
                     records_left -= acquired.iter().map(|run| run.span.last - run.span.first + 1).sum::<i64>();
                 }
-                self.parts[position].acquisition = Some(acquisition);
+                let ShareObservation { is_at_end, loading_offset, watches } = observation;
+                let part = &mut self.parts[position];
+                part.acquisition = Some(acquisition);
+                part.loading_offset = loading_offset;
+                self.fetch.subscription[part.slot].observation = Some(ShareWatches { is_at_end, watches });
             }
         }
         // Acquired records are locked to the member and must be delivered, even over budget.
@@ -481,53 +519,26 @@ impl<'a> InFlightShareFetch<'a> {
         Ok(())
     }
 
-    /// Returns true if the fetch can complete without further waiting.
-    fn is_satisfied(&self) -> bool {
-        self.parts.iter().any(|part| match &part.acquisition {
-            Some(ShareAcquired::Records { acquired, .. }) => !acquired.is_empty() || self.min_bytes == 0,
-            Some(ShareAcquired::Rejected(_)) => true,
-            Some(ShareAcquired::Nothing | ShareAcquired::TooFew(..)) | None => false,
-        })
+    fn is_at_end(&self, slot: Slot) -> bool {
+        self.fetch.subscription[slot].observation.as_ref().is_some_and(|it| it.is_at_end)
     }
 
-    /// Waits until one of the fetched partitions may have records for the share consumer to acquire, or until
-    /// `deadline`.
-    async fn wait(&mut self, deadline: Instant) -> Result<(), ConnectionError> {
-        let too_few = |position: &usize| match self.parts[*position].acquisition {
-            Some(ShareAcquired::TooFew(from, to)) => Some((from, to)),
-            _ => None,
-        };
-        for (ShardParts { shard, parts, positions }, waits) in self.groups.iter().zip(&mut self.waits) {
-            if waits.is_none() {
-                let parts = parts.iter().copied().zip(positions.iter().map(too_few)).collect();
-                let wait = ShareAwait { deadline, group: self.session.group.clone(), parts };
-                *waits = Some(self.broker.core.wait(*shard, Request::ShareAwait(wait)));
-            }
-        }
-        let waits = &mut self.waits;
-        let any = poll_fn(|cx| {
-            for waits in waits.iter_mut() {
-                let Some(receiver) = waits else { continue };
-                if let Poll::Ready(reply) = Future::poll(Pin::new(receiver), cx) {
-                    *waits = None;
-                    return Poll::Ready(reply);
-                }
-            }
-            Poll::Pending
-        });
-        any.await.map(drop).ok_or(ConnectionError::Stopping)
+    /// Returns true if the fetch can complete without further waiting.
+    fn is_satisfied(&self) -> bool {
+        let has_partitions_at_end = self.parts.len() < self.fetch.subscription.len();
+        (has_partitions_at_end && self.min_bytes == 0)
+            || self.parts.iter().any(|part| match &part.acquisition {
+                Some(ShareAcquired::Records { acquired, .. }) => !acquired.is_empty() || self.min_bytes == 0,
+                Some(ShareAcquired::Rejected(_)) => true,
+                Some(ShareAcquired::Nothing | ShareAcquired::TooFew(..)) | None => false,
+            })
     }
 
     fn bytes(&self) -> usize {
         self.parts.iter().flat_map(PartitionFetch::records).map(Bytes::len).sum()
     }
 
-    async fn response(
-        &mut self,
-        context: &RequestContext,
-        epoch: i32,
-        acknowledged: &[AckResult],
-    ) -> ShareFetchResponse<'a> {
+    async fn response(&mut self, context: &RequestContext, acknowledged: &[AckResult]) -> ShareFetchResponse<'a> {
         let yield_budget = YieldBudget::new(self.broker.io());
         let reported: Vec<&mut PartitionFetch> = self.parts.iter_mut().filter(|part| part.has_result()).collect();
         let summaries: Vec<ShareResultSummary> = reported
@@ -538,7 +549,8 @@ impl<'a> InFlightShareFetch<'a> {
                 is_error: part.error().is_error(),
             })
             .collect();
-        let included = self.broker.share_sessions.borrow_mut().finish(self.session, epoch, &summaries);
+        let fetch = std::mem::take(&mut self.fetch);
+        let included = self.broker.share_sessions.borrow_mut().finish(self.session, self.epoch, fetch, &summaries);
         let mut leaders = LeaderHints::new(self.broker, context);
         let mut topics = ByTopic::new();
         let mut acknowledged = UnreportedAcks::new(acknowledged);

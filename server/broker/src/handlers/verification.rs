@@ -6,7 +6,6 @@
 //! Invariant: the batch or offset commit that opens a transaction on a partition carries this token.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
 use engine::coordinator::{self, CoordinatorKind, Producer};
@@ -17,13 +16,6 @@ use engine::shard::message::{PartitionId, Request, Verification, VerificationGua
 use super::route::{FanOut, results};
 use crate::broker::Broker;
 use crate::request::ConnectionError;
-
-/// Initial delay before retrying to add a partition to a transaction, when the coordinator is still completing the
-/// producer's previous transaction. Doubles on each retry.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
-/// How long to keep trying to add a partition to a transaction while the coordinator returns CONCURRENT_TRANSACTIONS.
-/// Corresponds to Kafka's `add.partitions.to.txn.retry.backoff.max.ms`.
-const RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How the broker ensures that a partition is part of a transaction before writing to it (KIP-890). Depending on the
 /// request's API version, it either verifies that the client added the partition, or adds the partition itself.
@@ -139,7 +131,7 @@ async fn check_partitions(
 /// an error code per partition.
 ///
 /// With transaction version 2 (KIP-890), a client may produce as soon as EndTxn returns, while the previous transaction
-/// is still completing. For these clients, CONCURRENT_TRANSACTIONS is retried briefly.
+/// is still completing. The coordinator then holds the request briefly, instead of returning CONCURRENT_TRANSACTIONS.
 async fn check_with_coordinator(
     broker: &Broker,
     transactional_id: &str,
@@ -154,28 +146,16 @@ async fn check_with_coordinator(
     for (topic, partition) in names.iter().flatten() {
         partitions.entry(topic.clone()).or_default().insert(*partition);
     }
-    let deadline = broker.io().now() + RETRY_TIMEOUT;
-    let mut backoff = INITIAL_BACKOFF;
-    let reply = loop {
-        let request = TransactionRequest::AddPartitions {
-            transactional_id: transactional_id.to_owned(),
-            producer,
-            partitions: partitions.clone(),
-            bumps_epoch: operation == Operation::Add,
-            verify_only: operation != Operation::Add,
-        };
-        let request = coordinator::Request::Transaction(request);
-        let reply = into_transaction_reply(
-            node::coordinators::call_any_broker(&broker.core, CoordinatorKind::Transaction, transactional_id, request)
-                .await,
-        );
-        let busy = reply == Err(ErrorCode::ConcurrentTransactions) && operation == Operation::Add;
-        if !busy || broker.io().now() >= deadline {
-            break reply;
-        }
-        broker.io().sleep(backoff).await;
-        backoff *= 2;
-    };
+    let request = coordinator::Request::Transaction(TransactionRequest::AddPartitions {
+        transactional_id: transactional_id.to_owned(),
+        producer,
+        partitions,
+        bumps_epoch: operation == Operation::Add,
+        verify_only: operation != Operation::Add,
+    });
+    let reply =
+        node::coordinators::call_any_broker(&broker.core, CoordinatorKind::Transaction, transactional_id, request);
+    let reply = into_transaction_reply(reply.await);
     let results: BTreeMap<(String, i32), ErrorCode> = match reply {
         Err(error) => return Ok(vec![error; ids.len()]),
         Ok(TransactionReply::Partitions(results)) => {

@@ -63,7 +63,7 @@ impl InvariantMonitor {
         let (mut cores, mut in_flight, mut waiting) = (0, 0, 0);
         for watched in &*self.cores.borrow() {
             let Some(core) = watched.core.get() else { continue };
-            if let Some(violation) = watched.find_overrun(core.memory_budget()) {
+            if let Some(violation) = watched.find_overrun(core.memory_budget(), core.shards()) {
                 panic!("core {}: {violation}", core.io().core());
             }
             cores += 1;
@@ -91,7 +91,7 @@ fn requests(budget: &MemoryBudget) -> usize {
 
 impl MonitoredCore {
     /// Returns an error message if memory use exceeds a budget.
-    fn find_overrun(&self, budget: &MemoryBudget) -> Option<String> {
+    fn find_overrun(&self, budget: &MemoryBudget, shards: usize) -> Option<String> {
         let used = Class::ALL.map(|class| budget.used(class));
         if self.used.replace(used) == used {
             return None;
@@ -110,7 +110,9 @@ impl MonitoredCore {
         let (undrained, cached) = (budget.used(Class::Undrained), budget.used(Class::TailCache));
         // Borrowing idle memory at most doubles the cache limit. A pinned buffer is at least half full of undrained
         // data.
-        let max_cached = 2 * limit(Class::TailCache) + limit(Class::Undrained) + 2 * undrained;
+        // Other shards lend at most their part of the cache, which is 22 shares.
+        let borrowed = (shards - 1) * 22 * budget.share_bytes();
+        let max_cached = 2 * limit(Class::TailCache) + limit(Class::Undrained) + 2 * undrained + borrowed;
         // On a full disk, internal records may use as much memory again as produced records.
         let max_undrained = 2 * limit(Class::Undrained);
         let all = Class::ALL.into_iter().map(limit).sum::<usize>() + limit(Class::Undrained);

@@ -251,11 +251,13 @@ impl ClusterRun<'_> {
         if self.workload.generation > 0 {
             self.workload.spawn("restore", Phase::Setup, restore::restore);
             // Faults interrupt the restore, which is then repeated.
+            self.nemesis.is_restoring = true;
             for _ in 0..self.seed.rng.below(3) {
                 self.cluster.world.run_for(ms(self.seed.rng.below(300)));
                 self.nemesis.inject_fault();
             }
             self.enter(Phase::Setup);
+            self.nemesis.is_restoring = false;
         }
         self.workload.spawn("setup", Phase::Setup, topics::set_up);
         self.enter(Phase::Setup);

@@ -146,8 +146,8 @@ pub(crate) fn decommission_without_space() {
         it.fill(OWN, &[2, 1], 4 * MIB);
         it.fill(OTHER, &[3], 5 * MIB);
         let started = it.operate(OperationsRequest::Start { goal: Goal::Decommission { node: 3 }, throttle: None });
-        it.assert_nothing_deleted();
         assert!(started.is_err_and(|reason| reason.contains("space")));
+        it.assert_nothing_deleted();
     });
 }
 

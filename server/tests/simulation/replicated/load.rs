@@ -39,6 +39,7 @@ use super::{atomic, ms, voters};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::shared::{CoordinatorLoad, Shared};
+use crate::subscriber;
 use crate::{classic, reconciling};
 
 /// Number of partitions per topic.
@@ -138,6 +139,18 @@ impl Clients {
             (0..2).for_each(|number| self.run(&io, move |clients, router| atomic::transact(clients, router, number)));
             self.run(&io, atomic::commit_offsets);
             self.run(&io, start_members);
+        }
+        if self.runs_admin.get() {
+            let clients = self.clone();
+            self.start_subscribers(&io, move || clients.stopping.get());
+        }
+    }
+
+    /// In every second seed, starts a [`subscriber`] for each broker.
+    pub(super) fn start_subscribers(&self, io: &Io, is_stopping: impl Fn() -> bool + Clone + 'static) {
+        for (number, address) in (0..).zip(&self.addresses).filter(|_| self.seed.is_multiple_of(2)) {
+            let rng = TestRng::new(self.seed, u64::MAX - number);
+            io.spawn(Class::Foreground, subscriber::subscribe(io.clone(), *address, rng, is_stopping.clone()));
         }
     }
 

@@ -19,6 +19,8 @@ pub(super) struct Nemesis<'a> {
     rng: TestRng,
     /// Whether a disk has been lost. Losing a second one could destroy the quorum's majority.
     has_lost_disk: bool,
+    /// True while a restore may create partitions. Their leader is their only replica in sync, so it must keep its disk.
+    pub is_restoring: bool,
     /// The broker whose disk has been copied for a later restore.
     copied: Option<&'a Broker>,
     pub builds: Builds,
@@ -37,6 +39,7 @@ impl<'a> Nemesis<'a> {
             clients,
             rng,
             has_lost_disk: false,
+            is_restoring: false,
             copied: None,
             builds: Builds::new(cluster.world.seed(), false),
             shards: None,
@@ -105,6 +108,7 @@ impl<'a> Nemesis<'a> {
                 one.fill_disks(None, self.rng.below(100_000));
                 "full disks"
             }
+            _ if self.is_restoring => return,
             _ if self.has_lost_disk || !self.clients.loses_disks || !self.wait_until_in_sync() => return,
             _ => {
                 self.has_lost_disk = true;

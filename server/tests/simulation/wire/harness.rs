@@ -10,7 +10,7 @@ use engine::io::sim::store::SimStore;
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Io, Stream};
 use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
-use engine::node::{BypassPolicy, MaxDisk};
+use engine::node::{BypassPolicy, Core, MaxDisk};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use engine::protocol::{Decoder, Encoder, Message, Request, RequestHeader, ResponseHeader, Uuid, next_frame};
 use engine::stats::CoreStats;
@@ -96,6 +96,11 @@ impl TestBroker {
     pub(crate) fn objects(&self, text: &str) -> Vec<String> {
         let store = self.0.remote_store.borrow().clone().expect("the broker has a store");
         store.with_objects(self.0.world.now(), |all| all.keys().filter(|name| name.contains(text)).cloned().collect())
+    }
+
+    /// Runs `action` on the broker's first core.
+    pub(crate) fn on_core<T: 'static>(&self, action: impl AsyncFnOnce(Core) -> T + 'static) -> T {
+        self.0.on_core(async move |core| action(core).await)
     }
 
     /// Returns the broker's response to `corelog remote status`.

@@ -1,7 +1,7 @@
 //! Protocol-level tests against a simulated broker: response contents and order, durability across power loss, and
 //! isolation from misbehaving clients.
 
-mod admin;
+pub(crate) mod admin;
 mod big_arrays;
 mod coordinator_limits;
 mod group_lag;
@@ -13,4 +13,6 @@ mod internal_topics;
 mod limits;
 mod order;
 pub(crate) mod share_groups;
+mod shared_reads;
+pub(crate) mod subscriptions;
 mod tiered;

@@ -468,6 +468,19 @@ fn members_share_a_partition_and_disconnect_releases_records() {
 }
 
 #[test]
+pub(crate) fn idle_member_receives_records_that_another_member_releases() {
+    let (broker, topic) = broker(1, 1, 5, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
+        let mut first = Member::join(&io, address, 1, topic).await;
+        let mut second = Member::join(&io, address, 2, topic).await;
+        assert_eq!(first.fetch_all(&[0], 5).await, [(0, 0, 4, 1)]);
+        assert_eq!(second.fetch(&[0], 0).await, []);
+        assert_eq!(first.acknowledge(0, 0, 4, &[RELEASE]).await, E::None);
+        assert_eq!(second.fetch(&[], 0).await, [(0, 0, 4, 2)], "lost wake-up");
+    });
+}
+
+#[test]
 fn share_fetch_waits_for_min_bytes_until_deadline() {
     let (broker, topic) = broker(12, 2, 0, &[EARLIEST]);
     broker.run_client(move |io, address| async move {

@@ -512,6 +512,11 @@ impl TransactionCoordinator {
         self.put(id, transaction, step);
     }
 
+    /// Returns true if the transaction of `id` has been decided and waits for its markers.
+    pub fn is_completing(&self, id: &str) -> bool {
+        self.ids.get(id).is_some_and(|found| found.state.is_prepared())
+    }
+
     /// Returns true if a transaction is still waiting for the commit or abort markers in `wanted` to be written. Its
     /// producer, outcome and partitions must match exactly.
     pub(crate) fn needs_markers(&self, wanted: &Markers) -> bool {

@@ -36,6 +36,7 @@ use super::segments::Segments;
 use super::space::DiskAccount;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
+use crate::fetching::watch::WatchList;
 use crate::log::PartitionId;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
@@ -131,6 +132,8 @@ pub struct Log {
     pub(super) deleted: bool,
     /// The appends that are not durable yet, and the writes that go directly to the segment.
     pub(crate) bypass: Bypass,
+    /// The subscriptions to mark when the offsets that readers see change.
+    pub(crate) watchers: WatchList,
     /// The offsets of the remote tier. Boxed to keep other logs small.
     pub(super) remote: Option<Box<RemoteRange>>,
     /// True if the next drain must end by sealing the active segment, so that it can be uploaded.
@@ -245,6 +248,7 @@ impl Log {
             disk_account: DiskAccount::default(),
             deleted: false,
             bypass: Bypass::default(),
+            watchers: WatchList::default(),
             remote: None,
             is_roll_requested: false,
             expedited_end: 0,
@@ -688,6 +692,9 @@ impl Log {
 
     /// Raises the in-memory log start offset to `log_start_offset`, unless it is already higher.
     pub(in crate::log) fn apply_start_offset(&mut self, log_start_offset: i64) {
+        if log_start_offset > self.log_start_offset && !planted!(LostMarkOfLogStart) {
+            self.watchers.mark_all();
+        }
         self.log_start_offset = self.log_start_offset.max(log_start_offset);
         assert!(
             self.log_start_offset <= self.durable_end_offset,

@@ -8,6 +8,7 @@
 mod oversized;
 mod pacing;
 mod read_ahead;
+mod read_cache;
 #[cfg(test)]
 mod sequential_tests;
 
@@ -35,7 +36,8 @@ use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
 use oversized::OversizedReads;
 use pacing::ReadPacer;
-use read_ahead::{Piece, ReadAhead};
+use read_ahead::ReadAhead;
+use read_cache::ReadCache;
 
 pub(crate) use oversized::{WaitPolicy, find_record};
 pub(crate) use read_ahead::read_sequentially;
@@ -52,6 +54,13 @@ pub(crate) struct ReadBounds {
     pub max_bytes: usize,
     pub at_least_one: bool,
     pub wait_policy: WaitPolicy,
+}
+
+/// Whether a read uses and fills the core's [`ReadCache`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CacheUse {
+    Shared,
+    Bypassed,
 }
 
 /// The result of reading a log.
@@ -114,6 +123,7 @@ struct Cache {
     max_reads_per_disk: usize,
     disks: RefCell<BTreeMap<PathBuf, Rc<DiskLimits>>>,
     read_ahead: ReadAhead,
+    read_cache: ReadCache,
 }
 
 /// One core's limits on the reads of one data directory. Each directory has its own, so that reads that are stuck on
@@ -189,7 +199,8 @@ impl OpenSegments {
             searches: FifoLock::default(),
             max_reads_per_disk: reads / 2,
             disks: RefCell::default(),
-            read_ahead: ReadAhead::new(memory),
+            read_ahead: ReadAhead::default(),
+            read_cache: ReadCache::new(memory),
         }))
     }
 
@@ -201,7 +212,12 @@ impl OpenSegments {
     /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
     pub(crate) fn invalidate(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
-        self.0.read_ahead.invalidate(id);
+        read_ahead::invalidate(self, id);
+    }
+
+    /// Evicts cached disk reads until they are within their present limit.
+    pub(crate) fn trim_read_cache(&self) {
+        self.0.read_cache.trim();
     }
 
     /// Returns the limits of the data directory that contains the partition directory `log_dir`.
@@ -300,18 +316,18 @@ pub(crate) async fn read(
         log,
         opened,
         ReadBounds { offset, end_offset, max_bytes, at_least_one, wait_policy: WaitPolicy::Unlimited },
-        None,
+        CacheUse::Bypassed,
     )
     .await
 }
 
-/// Like [`read`], but does not read the ranges that `piece` holds from disk again.
+/// Like [`read`], but can use the read cache.
 async fn read_with(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
     bounds: ReadBounds,
-    piece: Option<&Piece>,
+    cache_use: CacheUse,
 ) -> io::Result<ReadOutcome> {
     let ReadBounds { mut offset, end_offset, max_bytes, at_least_one, wait_policy } = bounds;
     if offset >= end_offset {
@@ -367,7 +383,7 @@ async fn read_with(
             continue;
         };
         let name = disk.segment.name();
-        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, piece, granted).await {
+        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, cache_use, granted).await {
             // The segment was replaced by compaction or deleted by retention.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
                 if offset < log.borrow().log_start_offset() {
@@ -544,7 +560,7 @@ impl DiskRead {
         io: &Io,
         opened: &OpenSegments,
         bounds: ReadBounds,
-        piece: Option<&Piece>,
+        cache_use: CacheUse,
         granted: Option<(memory::Permit, usize)>,
     ) -> io::Result<SegmentRead> {
         let ReadBounds { offset, end_offset, max_bytes, at_least_one, .. } = bounds;
@@ -558,8 +574,12 @@ impl DiskRead {
         let Some(ranges) = self.select(&index, bounds) else {
             return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
         };
-        let mut loaded: Vec<_> =
-            piece.iter().flat_map(|piece| piece.matching(self.segment.name(), ranges)).map(Some).collect();
+        let cache = Some(&opened.0.read_cache).filter(|_| cache_use == CacheUse::Shared);
+        let mut loaded: Vec<Option<Bytes>> = Vec::new();
+        if let Some(cache) = cache {
+            loaded.extend(cache.get(self.id, self.segment.name(), ranges).await.into_iter().map(Some));
+            io.stats().reads.cached_bytes.add(total_length(&ranges[..loaded.len()]) as u64);
+        }
         if let missing @ [first, ..] = &ranges[loaded.len()..] {
             // A range of this size is one batch, and is read alone.
             let length = first.length as usize;
@@ -569,6 +589,10 @@ impl DiskRead {
                 Some((permit, bytes)) if bytes >= length => Some(permit),
                 _ => return Ok(SegmentRead::NeedsPermit(length)),
             };
+            let load = cache.and_then(|cache| cache.begin_load(self.id, self.segment.name(), missing));
+            if load.is_some() {
+                read_ahead::schedule_expiry(io, opened);
+            }
             let disk = opened.disk_of(&self.dir);
             let _in_flight = disk.bytes.acquire(total_length(missing)).await;
             let is_large = first.length as usize > 2 * DISK_READ_BYTES;
@@ -581,7 +605,13 @@ impl DiskRead {
                 bytes = permit.attach(bytes);
             }
             disk.pacer.record(len, io.now().since(began));
+            if cache.is_some() {
+                io.stats().reads.disk_bytes.add(len as u64);
+            }
             loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
+            if let Some(load) = load {
+                load.finish(loaded[ranges.len() - missing.len()..].iter().map_while(Option::clone).collect(), true);
+            }
         }
         let mut taken = BatchCollector::new(max_bytes, at_least_one);
         let is_before = |bytes: &Bytes| batches(bytes).flatten().all(|batch| batch.last_offset() < offset);

@@ -41,6 +41,9 @@ impl Log {
     }
 
     pub(crate) fn set_remote(&mut self, range: RemoteRange) {
+        if range != self.remote() && !planted!(LostMarkOfRemoteStart) {
+            self.watchers.mark_all();
+        }
         self.remote = (range != RemoteRange::default()).then(|| Box::new(range));
         self.producers.forget_revoked_before(range.start);
     }

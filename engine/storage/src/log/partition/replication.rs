@@ -75,6 +75,10 @@ impl Log {
     /// Sets the offsets that record how far the log has been compacted. The change becomes durable with the next
     /// checkpoint.
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
+        // These two bounds affect the last stable offset.
+        if bounds.holes != self.bounds.holes || bounds.decided != self.bounds.decided {
+            self.watchers.mark_all();
+        }
         self.dirty |= std::mem::replace(&mut self.bounds, bounds) != bounds;
     }
 

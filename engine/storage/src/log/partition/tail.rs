@@ -15,6 +15,9 @@ use crate::limits::COPIED_SLICE_BYTES;
 use crate::log::segment::chunk::Chunk;
 use crate::record::batch::batches;
 
+/// The number of chunks at the end of a tail that a lookup examines first.
+const RECENT_CHUNKS: usize = 8;
+
 /// A log's most recent record batches, held in memory in offset order. Each `Chunk` is a run of consecutive batches.
 #[derive(Debug, Default)]
 pub(crate) struct Tail(VecDeque<Chunk>);
@@ -115,8 +118,10 @@ impl Tail {
     /// Iterates over the in-memory chunks, skipping those that lie entirely below `offset`. A chunk is a run of
     /// consecutive record batches.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Chunk> {
-        let at = self.0.partition_point(|chunk| chunk.end_offset <= offset);
-        self.0.range(at..)
+        // Most readers want the last few chunks, and a binary search of a long tail misses the CPU's cache at each step.
+        let wanted = self.0.iter().rev().take(RECENT_CHUNKS).position(|chunk| chunk.end_offset <= offset);
+        let search = || self.0.partition_point(|chunk| chunk.end_offset <= offset);
+        self.0.range(wanted.map_or_else(search, |wanted| self.0.len() - wanted)..)
     }
 
     /// Returns the total size in bytes of the record batches from `offset` onwards, or `None` if some are no longer in

@@ -3,19 +3,29 @@
 //! A request that needs to write a record waits for journal space, and later requests that also need to write queue
 //! behind it. The first heartbeat with a given subscription regex waits until the regex has been resolved to topics. A
 //! few tasks resolve regexes for all groups of the core (Kafka uses one thread). They yield between topics, because
-//! matching a single name can take milliseconds.
+//! matching a single name can take milliseconds. With transaction version 2 (KIP-890), the first partition of a
+//! transaction waits until the markers of the previous transaction are written.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
 
 use super::{Coordinators, Input, JOURNAL_SPACE_TIMEOUT, QueuedRequest, SlotState};
 use crate::coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
-use crate::io::TimedYieldBudget;
+use crate::coordinator::transaction::TransactionRequest;
+use crate::coordinator::{Request, StateMachine};
 use crate::io::local::Notify;
+use crate::io::{Class, TimedYieldBudget};
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
 use crate::memory::Class as Memory;
+
+/// How long a request waits for the previous transaction before it gets CONCURRENT_TRANSACTIONS. Corresponds to Kafka's
+/// `add.partitions.to.txn.retry.backoff.max.ms`.
+const MAX_COMPLETION_WAIT: Duration = Duration::from_millis(100);
 
 /// FIFO queue of coordinator requests that all wait for the same condition, such as space in the journal.
 #[derive(Default)]
@@ -80,13 +90,52 @@ impl Coordinators {
         }
     }
 
+    /// Returns the transactional id whose previous transaction the request must wait for, if any.
+    fn awaited_transaction(&self, queued: &QueuedRequest) -> Option<String> {
+        let Request::Transaction(TransactionRequest::AddPartitions { transactional_id, bumps_epoch: true, .. }) =
+            &*queued.request
+        else {
+            return None;
+        };
+        match &self.slots.borrow().get(&queued.id).filter(|_| !queued.has_awaited_completion)?.state {
+            SlotState::Active(StateMachine::Transaction(transactions)) => {
+                transactions.is_completing(transactional_id).then(|| transactional_id.clone())
+            }
+            SlotState::Active(_) | SlotState::Loading(_) => None,
+        }
+    }
+
+    /// Queues the request again when the transaction of `transactional_id` is complete, or after a timeout.
+    fn await_completion(self: &Rc<Self>, queued: QueuedRequest, transactional_id: String) {
+        let key = (queued.id, transactional_id);
+        let completed = self.completions.borrow_mut().entry(key.clone()).or_default().clone();
+        let this = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            or(completed.notified_since(0), this.context.io.sleep(MAX_COMPLETION_WAIT)).await;
+            if completed.generation() == 0 {
+                this.on_transaction_completed(key.0, &key.1);
+            }
+            this.push(Input::Request(QueuedRequest { has_awaited_completion: true, ..queued }));
+        });
+    }
+
+    /// Ends the wait of the requests for the transaction of `transactional_id`.
+    pub(super) fn on_transaction_completed(&self, id: PartitionId, transactional_id: &str) {
+        let completed = self.completions.borrow_mut().remove(&(id, transactional_id.to_owned()));
+        completed.iter().for_each(Notify::notify);
+    }
+
     /// Decides whether a coordinator request is processed now or must wait, for example for space in the journal
     /// (write-ahead log). Returns:
     ///
     /// - `Some((request, has_space))` if it is ready or should wait no longer. `has_space` is true if the journal has
     ///   space for a record.
     /// - `None` if it was queued for a later attempt.
-    pub(super) fn admit(&self, mut queued: QueuedRequest) -> Option<(QueuedRequest, bool)> {
+    pub(super) fn admit(self: &Rc<Self>, mut queued: QueuedRequest) -> Option<(QueuedRequest, bool)> {
+        if let Some(transactional_id) = self.awaited_transaction(&queued) {
+            self.await_completion(queued, transactional_id);
+            return None;
+        }
         let now = self.context.io.now();
         match self.lookup(&queued, now.ms()) {
             Some((_, LookupMode::Blocking)) => {

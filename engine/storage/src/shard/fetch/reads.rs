@@ -1,15 +1,15 @@
-//! The shard's read path: fetching records and waiting for new records.
+//! The shard's read path: fetching records and watching for new ones.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::rc::Rc;
 use std::task::Poll;
 
 use futures_lite::future::{poll_once, zip};
 
 use super::Fetcher;
+use crate::fetching::{Observation, PartitionOffsets};
 use crate::io::YieldBudget;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
@@ -17,8 +17,7 @@ use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
-use crate::shard::message::{Await, EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart};
-use crate::shard::purgatory::PendingAwait;
+use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart, Watcher};
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
 /// rest of the response. Once the limit is reached, the remaining partitions return no records.
@@ -28,29 +27,30 @@ const MAX_MISSES: usize = 4;
 const MAX_READ_AHEAD_PARTITIONS: usize = 15;
 
 impl Fetcher {
-    pub(in crate::shard) async fn wait_for_records(&self, wait: Await, pending: &Rc<PendingAwait>) {
-        let yield_budget = YieldBudget::new(&self.context.io);
-        let mut loads = Vec::new();
-        for (id, seen_end) in &wait.parts {
-            yield_budget.spend(1).await;
-            if pending.is_complete() {
-                return;
-            }
-            if self.is_remote(*id, *seen_end) {
-                loads.push((*id, *seen_end));
-                continue;
-            }
-            let mut partitions = self.context.partitions.borrow_mut();
-            let waits = partitions
-                .get_mut(id)
-                .is_some_and(|partition| partition.register_reader(*seen_end, wait.read_committed, pending));
-            if !waits {
-                return pending.complete();
-            }
-        }
-        if !loads.is_empty() {
-            Box::pin(self.wait_for_loads(&loads, pending)).await;
-        }
+    /// Watches the partitions of `read` and then reads them. A change in between is thus both read and marked.
+    pub(in crate::shard) async fn watch_and_read(
+        &self,
+        read: Read,
+        watcher: Watcher,
+    ) -> (Vec<ReadPart>, Vec<Option<Observation>>) {
+        assert_eq!(read.parts.len(), watcher.slots.len(), "every partition of a fetch must have a slot");
+        let watch = |(from, slot): (&ReadFrom, &_)| {
+            let partitions = self.context.partitions.borrow();
+            let partition = partitions.get(&from.id)?;
+            let watch = partition.watch(&watcher.marks, *slot, read.read_committed);
+            Some((watch, partition.reports_all_changes(read.read_committed)))
+        };
+        let watches = YieldBudget::new(&self.context.io).map(read.parts.iter().zip(&watcher.slots), watch).await;
+        let parts = self.read(read).await;
+        let observe = |(watch, part): (Option<_>, &ReadPart)| {
+            let (watch, reports_all_changes) = watch?;
+            let ReadPart { high_watermark, last_stable_offset, log_start_offset, .. } = *part;
+            let is_plain = reports_all_changes && part.error == ErrorCode::None && part.diverging_epoch.is_none();
+            let offsets = is_plain.then_some(PartitionOffsets { high_watermark, last_stable_offset, log_start_offset });
+            Some(Observation { offsets, watch })
+        };
+        let observations = watches.into_iter().zip(&parts).map(observe).collect();
+        (parts, observations)
     }
 
     pub(in crate::shard) async fn read(&self, read: Read) -> Vec<ReadPart> {

@@ -74,7 +74,9 @@ impl Fetcher {
     pub(in crate::shard) async fn wait_for_loads(&self, offsets: &[(PartitionId, i64)], pending: &Rc<PendingAwait>) {
         let keys: Vec<_> =
             offsets.iter().map(|(id, offset)| (*id, self.remote.pointer(*id).generation, *offset)).collect();
-        or(self.remote.reader.wait_for_any(&keys), pending.completed()).await;
+        if offsets.iter().all(|(id, offset)| self.is_remote(*id, *offset)) {
+            or(self.remote.reader.wait_for_any(&keys), pending.completed()).await;
+        }
         pending.complete();
     }
 

@@ -78,6 +78,7 @@ impl Shard {
         let partition = partitions.get_mut(&part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
         // A marker in the journal would make the next direct write wait for a checkpoint.
         self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), MARKER_SIZE);
+        self.context.transaction_ends.on_marker(part.marker.producer_id);
         let end = partition.append_marker(&self.context.journal, part, self.context.io.wall_clock_ms())?;
         self.notify_followers(partition);
         drop(partitions);

@@ -111,6 +111,8 @@ pub(super) struct Link {
     pub catching_up: PartitionQueue,
     /// The partitions that a replication throttle applies to. They wait separately, so that they delay no others.
     pub throttled: PartitionQueue,
+    /// When a new high watermark last caused a send.
+    pub announced_at: Cell<Instant>,
     in_flight: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_correlation_id: Cell<u64>,
 }
@@ -254,6 +256,7 @@ impl Shard {
             catching_up: PartitionQueue::default(),
             throttled: PartitionQueue::default(),
             in_flight: RefCell::default(),
+            announced_at: Cell::default(),
             last_correlation_id: Cell::new(0),
         });
         links.insert((broker, shard), link.clone());

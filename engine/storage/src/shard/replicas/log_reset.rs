@@ -68,6 +68,8 @@ impl Shard {
             let Some(log) = shard.context.partitions.borrow().get(&id).map(|partition| partition.log.clone()) else {
                 return;
             };
+            // The replica serves no reads meanwhile.
+            log.borrow().watchers.mark_all();
             if let Err(error) = shard.reset_log(&log, reset, may_discard).await {
                 tracing::error!(
                     partition = %shard.context.partition_name(id),

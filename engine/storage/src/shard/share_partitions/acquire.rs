@@ -1,4 +1,4 @@
-//! Acquires records for share group members, and lets their fetches wait for records to become available.
+//! Acquires records for share group members, and tells their subscriptions when further records may be available.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{GroupRules, Shares, State};
+use crate::fetching::watch::{Marks, Slot, VisibleEnd};
 use crate::io::YieldBudget;
 use crate::protocol::ErrorCode;
 use crate::record::{BatchView, batches, control};
-use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareAwait};
-use crate::shard::purgatory::PendingAwait;
+use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareObservation, Watcher};
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 use crate::sharing::partition::{FetchedBatches, SharePartition, SharePartitionConfig, Span};
 
@@ -52,10 +52,28 @@ impl Shares {
         yield_budget.map(ids, next_offset).await.into_iter().flatten().collect()
     }
 
+    /// Acquires records for a member, and then watches each share partition for further ones.
+    pub(in crate::shard) async fn acquire_and_watch(
+        self: &Rc<Self>,
+        request: ShareAcquire,
+        watcher: Watcher,
+    ) -> Vec<(ShareAcquired, ShareObservation)> {
+        assert_eq!(request.ids.len(), watcher.slots.len(), "every partition of a share fetch must have a slot");
+        let group = self.share_rules(&request.group);
+        let results = self.acquire_shares(&request, &group).await;
+        let watch = |((id, slot), result): ((&PartitionId, &Slot), ShareAcquired)| {
+            let observation = self.watch_share(*id, &request.group, &group, &result, &watcher.marks, *slot);
+            if observation.is_none() {
+                watcher.marks.mark(*slot);
+            }
+            (result, observation.unwrap_or_default())
+        };
+        YieldBudget::new(&self.context.io).map(request.ids.iter().zip(&watcher.slots).zip(results), watch).await
+    }
+
     /// Acquires the available records of the requested share partitions for a member, in request order, without waiting
     /// for more.
-    pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, request: ShareAcquire) -> Vec<ShareAcquired> {
-        let group = self.share_rules(&request.group);
+    async fn acquire_shares(self: &Rc<Self>, request: &ShareAcquire, group: &GroupRules) -> Vec<ShareAcquired> {
         let yield_budget = YieldBudget::new(&self.context.io);
         let can_acquire =
             yield_budget.map(&request.ids, |id| self.can_acquire(*id, &request.group, &group.rules)).await;
@@ -65,7 +83,7 @@ impl Shares {
         let mut bytes = 0;
         for id in &request.ids {
             yield_budget.spend(1).await;
-            let read = self.read_share(*id, &request.group, &group, bytes_per_partition, bytes == 0).await;
+            let read = self.read_share(*id, &request.group, group, bytes_per_partition, bytes == 0).await;
             bytes += read.as_ref().ok().and_then(Option::as_ref).map_or(0, ShareLogRead::bytes);
             reads.push(read);
         }
@@ -78,7 +96,7 @@ impl Shares {
         let acquire = |(id, read): (&PartitionId, Result<Option<ShareLogRead>, ErrorCode>)| match read {
             Err(error) => ShareAcquired::Rejected(error),
             Ok(Some(found)) if is_enough => {
-                let result = self.acquire_records(*id, &request, &group.rules, found, left);
+                let result = self.acquire_records(*id, request, &group.rules, found, left);
                 if let ShareAcquired::Records { acquired, .. } = &result {
                     left -= acquired.iter().map(|range| range.span.last - range.span.first + 1).sum::<i64>();
                 }
@@ -241,52 +259,44 @@ impl Shares {
         ShareAcquired::Records { records, acquired }
     }
 
-    /// Registers the waiting ShareFetch request `pending`, so that it is woken when one of its partitions may have
-    /// records to acquire.
-    pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
-        let group = self.share_rules(&wait.group);
-        let yield_budget = YieldBudget::new(&self.context.io);
-        let mut loads = Vec::new();
-        for (id, too_few) in &wait.parts {
-            yield_budget.spend(1).await;
-            if pending.is_complete() {
-                return;
-            }
-            let waits = self.with(*id, &wait.group, |entry| {
-                entry.waiters.add(0, false, Some(0), pending);
-                match &entry.state {
-                    State::Loading => true,
-                    State::Failed(_) => false,
-                    State::Active(machine) if machine.can_acquire(&group.rules) => {
-                        let next = machine.next_fetch_offset();
-                        // If the fetch offset is unchanged, wait for records beyond the range that was already found
-                        // too small.
-                        let offset = too_few.filter(|(from, _)| *from == next).map_or(next, |(_, to)| to);
-                        if self.fetcher.is_remote(*id, next) {
-                            loads.push((*id, next));
-                            return true;
-                        }
-                        self.wait_for_offset(*id, offset, group.read_committed, pending)
+    /// Makes the next event that may make records available mark `slot`. Returns `None` if another acquisition may
+    /// already have a different result than `result`.
+    fn watch_share(
+        &self,
+        id: PartitionId,
+        group: &str,
+        rules: &GroupRules,
+        result: &ShareAcquired,
+        marks: &Marks,
+        slot: Slot,
+    ) -> Option<ShareObservation> {
+        self.with(id, group, |entry| {
+            let mut observation = ShareObservation::default();
+            match &entry.state {
+                State::Failed(_) => return None,
+                State::Active(machine) if machine.can_acquire(&rules.rules) => {
+                    let next = machine.next_fetch_offset();
+                    // If the fetch offset is unchanged, wait for records beyond the range that was found too small.
+                    let offset = match result {
+                        ShareAcquired::TooFew(from, to) if *from == next => *to,
+                        _ => next,
+                    };
+                    if self.fetcher.is_remote(id, next) {
+                        observation.loading_offset = Some(next);
+                    } else {
+                        let partitions = self.context.partitions.borrow();
+                        let partition = partitions.get(&id).filter(|it| it.epoch_if_readable().is_some())?;
+                        (partition.visible_end(rules.read_committed) <= offset).then_some(())?;
+                        observation.watches[1] = Some(partition.watch(marks, slot, rules.read_committed));
+                        observation.is_at_end = matches!(result, ShareAcquired::Records { .. })
+                            && partition.reports_all_changes(rules.read_committed);
                     }
-                    State::Active(_) => true,
                 }
-            });
-            if waits != Some(true) {
-                return pending.complete();
+                State::Loading | State::Active(_) => {}
             }
-        }
-        if !loads.is_empty() {
-            self.fetcher.wait_for_loads(&loads, pending).await;
-        }
-    }
-
-    /// Makes the share fetch `pending` wait for a record at or above `offset`. Returns false, without starting the
-    /// wait, if such a record is already visible or the partition cannot be read.
-    fn wait_for_offset(&self, id: PartitionId, offset: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
-        let mut partitions = self.context.partitions.borrow_mut();
-        let Some(partition) = partitions.get_mut(&id) else { return false };
-        let visible = partition.visible_end(read_committed);
-        visible <= offset && partition.register_reader(visible, read_committed, pending)
+            observation.watches[0] = Some(entry.watchers.add(marks, slot, false, VisibleEnd::default()));
+            Some(observation)
+        })?
     }
 }
 

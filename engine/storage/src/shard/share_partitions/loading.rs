@@ -30,7 +30,7 @@ impl Shares {
         let mut entry = Entry {
             load,
             state: State::Loading,
-            waiters: Rc::default(),
+            watchers: Default::default(),
             last_used: self.context.io.now(),
             corruption: None,
             charged_bytes: 0,

@@ -2,22 +2,24 @@
 //! not in a segment yet or are likely to be read.
 //!
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
-//! within the cache budget. That budget shrinks while the node's [allowance](crate::memory::Allowance) is in use.
+//! within the cache budget. That budget comes from the node's [pool](crate::memory::CachePool), and
+//! shrinks while the node's [allowance](crate::memory::Allowance) is in use.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::future::or;
 
+use crate::io::Instant;
 use crate::io::buffer::arena::BlockId;
 use crate::io::buffer::{pool_limit, set_pool_limit};
-use crate::limits::{TAIL_EVICTION_BATCH, TAIL_IDLE_MEMORY_DIVISOR};
+use crate::limits::TAIL_EVICTION_BATCH;
 use crate::log::PartitionId;
 use crate::log::partition::tail_cache::TailCache;
 use crate::log::partition::undrained::UndrainedTotal;
-use crate::memory::{Class as Memory, MemoryBudget, Reservation};
+use crate::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 use crate::shard::context::ShardContext;
 
 /// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.
@@ -29,6 +31,10 @@ const CHUNK_OVERHEAD_BYTES: usize = 128;
 const SHRINK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an oversized use of memory waits for this shard's drains. A disk that hangs must not block it.
 const MAX_SHRINK_TIME: Duration = Duration::from_secs(1);
+/// How often a shard that appends reports its use to the node's pool, which takes a lock.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(10);
+/// How often every shard reports its contribution while the pool has loans.
+const LOAN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Manages the memory of a shard's log tails. A tail is a log's most recent batches, which are kept in memory.
 ///
@@ -42,13 +48,16 @@ pub(crate) struct Tails {
     max_undrained: usize,
     /// Two memory reservations: one for batches not yet written to segments, one for the other cached batches.
     reservations: RefCell<[Reservation; 2]>,
+    /// The latest answer of the node's pool, and its time.
+    grant: Cell<(CacheGrant, Instant)>,
 }
 
 impl Tails {
     pub(crate) fn new(context: &Rc<ShardContext>) -> Tails {
         Tails {
             context: context.clone(),
-            cache: RefCell::new(TailCache::new(tail_budget(&context.memory_budget), CHUNK_OVERHEAD_BYTES)),
+            cache: RefCell::new(TailCache::new(0, CHUNK_OVERHEAD_BYTES)),
+            grant: Cell::default(),
             undrained: UndrainedTotal::default(),
             max_undrained: context.memory_budget.limit(Memory::Undrained),
             reservations: RefCell::new(
@@ -86,6 +95,7 @@ impl Tails {
         &self,
         needs_checkpoint: impl Fn() -> bool,
         wake_housekeeper: impl Fn(),
+        trim_disk_reads: impl Fn(),
     ) {
         let io = &self.context.io;
         let budget = &self.context.memory_budget;
@@ -101,7 +111,8 @@ impl Tails {
                 confirmed_at = io.now();
                 continue;
             }
-            set_pool_limit(pool_bytes.min(self.left_by_allowance().saturating_sub(tail_budget(budget))));
+            set_pool_limit(pool_bytes.min(self.left_by_allowance().saturating_sub(self.grant.get().0.budget)));
+            trim_disk_reads();
             self.evict_oversized();
             self.evict_all().await;
             let is_shrunk = self.cache.borrow().is_within_budget() && !needs_checkpoint();
@@ -114,6 +125,41 @@ impl Tails {
             }
             or(watch.grant_after(grant), io.sleep(SHRINK_INTERVAL)).await;
         }
+    }
+
+    /// Task that evicts when the node's pool lowers this shard's budget. Never returns.
+    pub(in crate::shard) async fn follow_pool(&self) {
+        let ShardContext { io, cache_pool, number, .. } = &*self.context;
+        loop {
+            self.update_grant();
+            self.evict_all().await;
+            // The pool takes no further step until it knows that this one is free.
+            let grant = self.update_grant();
+            match grant.has_loans {
+                true => or(cache_pool.changed(*number), io.sleep(LOAN_UPDATE_INTERVAL)).await,
+                false => cache_pool.changed(*number).await,
+            }
+            io.sleep(UPDATE_INTERVAL).await;
+        }
+    }
+
+    fn update_grant(&self) -> CacheGrant {
+        let usage = CacheUsage {
+            contribution: self.context.memory_budget.bytes_for_tails(),
+            min_budget: self.max_undrained.max(self.undrained.bytes()),
+            used: self.cached_bytes() + self.bypass_bytes(),
+        };
+        let grant = self.context.cache_pool.update(self.context.number, usage);
+        self.grant.set((grant, self.context.io.coarse_now()));
+        grant
+    }
+
+    /// Returns the bytes that the tails may hold.
+    fn budget(&self) -> usize {
+        let (grant, at) = self.grant.get();
+        let may_grow = !grant.is_short && self.cached_bytes() + self.bypass_bytes() > grant.budget;
+        let is_due = may_grow || self.context.io.coarse_now().since(at) >= UPDATE_INTERVAL;
+        if is_due { self.update_grant().budget } else { grant.budget }
     }
 
     /// Evicts the drained batches that hold a permit of the node's allowance.
@@ -144,6 +190,7 @@ impl Tails {
     /// Evicts cached batches that are already in segments while the cache is over budget, examining at most
     /// `max_buffers` buffers.
     pub(in crate::shard) fn evict(&self, max_buffers: usize) {
+        let granted = self.budget();
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
         let bypassing = self.bypass_bytes();
@@ -151,7 +198,7 @@ impl Tails {
         let left = self.left_by_allowance();
         // The allowance already counts the oversized blocks.
         let oversized = if left < usize::MAX { cache.bytes_in_blocks_above(budget.oversized_bytes()) } else { 0 };
-        cache.set_budget(tail_budget(budget).min(left).saturating_sub(bypassing) + oversized);
+        cache.set_budget(granted.min(left).saturating_sub(bypassing) + oversized);
         let evicted = cache.evict(max_buffers, |id| partitions.get(&id).map(|partition| partition.log.clone()));
         self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
         drop(cache);
@@ -232,17 +279,4 @@ impl Tails {
         let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
         self.undrained.waiting() + self.bypass_bytes() + beyond_cache
     }
-}
-
-/// Returns the memory budget in bytes for log tails, the most recent batches of each log. It is the sum of:
-///
-/// - the read cache's limit;
-/// - the limit for records not yet written to segments;
-/// - part of the core's unused memory.
-///
-/// The last term is capped at the read cache's limit, because unused memory is overestimated on a core with very little
-/// memory.
-fn tail_budget(memory_budget: &MemoryBudget) -> usize {
-    let own = memory_budget.limit(Memory::TailCache);
-    own + memory_budget.limit(Memory::Undrained) + (memory_budget.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own)
 }

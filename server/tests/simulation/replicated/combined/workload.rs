@@ -108,6 +108,9 @@ impl Workload {
     /// Starts the clients that work while faults are active.
     pub(super) fn start_clients(self: &Rc<Self>) {
         self.spawn("operator", Phase::Calm, operator::operate);
+        let workload = Rc::downgrade(self);
+        let is_stopping = move || workload.upgrade().is_none_or(|it| it.phase.get() >= Phase::Stopping);
+        self.clients.start_subscribers(&self.io, is_stopping);
         for name in ["first producer", "second producer"] {
             self.spawn(name, Phase::Stopping, producers::produce);
         }

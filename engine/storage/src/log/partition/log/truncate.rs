@@ -146,6 +146,9 @@ impl Log {
     /// Rebuilds the leader epoch, producer and transaction state for a log that now ends at offset `end`. It sets the
     /// log end offset, and then replays the in-memory batches that are not yet in a segment.
     fn rebuild_state_to(&mut self, end: i64) {
+        if !planted!(LostMarkOfTruncation) {
+            self.watchers.mark_all();
+        }
         (self.log_end_offset, self.durable_end_offset) = (end, end);
         self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
         self.corrupt_ranges.truncate(end);

@@ -5,6 +5,9 @@
 //! that is a multiple of the time that a read takes. The multiple grows with the share of the disk's
 //! bandwidth that the core's writes take, so light writes or a fast disk slow the reader little or not at all.
 //!
+//! Readers that share a disk read still cost the CPU time of sending it. A second schedule therefore gives every
+//! sequential read a turn, whether or not it uses the disk. Equal turns also keep the readers of one backlog together.
+//!
 //! Invariant: a reader pauses only while it advances at least [`MIN_SPEED`] times as fast as its log grows. Pacing
 //! thus cannot keep a reader from catching up.
 
@@ -18,8 +21,12 @@ const MIN_SPEED: i64 = 2;
 /// The pause grows by the time of one read for each such share of the read bandwidth that the writes take.
 const WRITE_SHARE_PER_STEP: f64 = 0.02;
 const MAX_STEPS: u32 = 10;
+/// The time assumed for sending one MiB of records.
+const SEND_TIME_PER_MIB: Duration = Duration::from_micros(500);
 /// The longest delay of one read.
 const MAX_DELAY: Duration = Duration::from_millis(200);
+/// The longest wait for a turn to send. Many more readers than disk reads can be waiting.
+const MAX_SEND_DELAY: Duration = Duration::from_millis(800);
 
 /// Schedules one core's sequential reads from one data directory.
 #[derive(Default)]
@@ -29,6 +36,7 @@ pub(super) struct ReadPacer {
     /// A moving average of the size of a read.
     read_bytes: Cell<usize>,
     next_start: Cell<Instant>,
+    next_send: Cell<Instant>,
 }
 
 impl ReadPacer {
@@ -39,10 +47,27 @@ impl ReadPacer {
 
     /// Schedules a read, and returns how long it must wait. `write_rate` is in bytes per second.
     pub(super) fn delay(&self, now: Instant, write_rate: u64) -> Duration {
-        let delay = self.next_start.get().since(now).min(MAX_DELAY);
+        self.schedule(&self.next_start, now, MAX_DELAY, self.read_time.get(), write_rate)
+    }
+
+    /// Like [`ReadPacer::delay`], for sending up to `max_bytes` from the disk or from the read cache.
+    pub(super) fn send_delay(&self, now: Instant, max_bytes: usize, write_rate: u64) -> Duration {
+        let mib = max_bytes.min(self.read_bytes.get()) as f64 / f64::from(1 << 20);
+        self.schedule(&self.next_send, now, MAX_SEND_DELAY, SEND_TIME_PER_MIB.mul_f64(mib), write_rate)
+    }
+
+    fn schedule(
+        &self,
+        next: &Cell<Instant>,
+        now: Instant,
+        max_delay: Duration,
+        time: Duration,
+        write_rate: u64,
+    ) -> Duration {
+        let delay = next.get().since(now).min(max_delay);
         let write_share = write_rate as f64 * self.read_time.get().as_secs_f64() / self.read_bytes.get().max(1) as f64;
         let steps = ((write_share / WRITE_SHARE_PER_STEP) as u32).min(MAX_STEPS);
-        self.next_start.set(now + delay + self.read_time.get() * steps);
+        next.set(now + delay + time * steps);
         delay
     }
 }
@@ -86,6 +111,16 @@ mod tests {
             offset += 100;
         }
         offset
+    }
+
+    #[test]
+    fn readers_of_cached_pieces_take_turns_only_while_producers_are_busy() {
+        for (write_rate, pause_ms) in [(0, 0), (300 << 20, 5)] {
+            let pacer = ReadPacer::default();
+            (0..200).for_each(|_| pacer.record(1 << 20, Duration::from_millis(1)));
+            let delays = [(); 3].map(|()| pacer.send_delay(Instant::default(), 1 << 20, write_rate));
+            assert_eq!(delays.map(|delay| (delay.as_secs_f64() * 1e3).round() as u64), [0, pause_ms, 2 * pause_ms]);
+        }
     }
 
     #[test]

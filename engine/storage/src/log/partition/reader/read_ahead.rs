@@ -1,94 +1,77 @@
 //! Reads one piece ahead of consumers and followers that read a log sequentially from disk.
 //!
-//! A read is *sequential* if it starts where a recent read ended. After a sequential read, a task loads and verifies
-//! the checksum ranges that the next read will need. That read is still planned from the log's current state, and uses
-//! the piece only in place of disk I/O.
+//! A read is *sequential* if it starts at a *position*, where a recent read ended. After a sequential read, a task loads
+//! the checksum ranges that the next read will need into the [read cache](super::read_cache). That read is still planned
+//! from the log's current state.
 //!
-//! Invariant: a range of a piece is used only if the segment's name and the range's index entry, including its CRC, are
-//! unchanged. A piece that fails to load is discarded, so errors and corruption are reported only by requested reads.
+//! Readers at the same offset share the position. The first of them sets its pause, and the others wait for the same
+//! instant. A group of readers thus takes as much of the disk as one reader.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_lite::future::or;
-
 use super::pacing::Progress;
-use super::{OpenSegments, ReadBounds, ReadOutcome};
-use crate::io::local::{Receiver, Sender, oneshot};
-use crate::io::{Class, Io};
-use crate::limits::DISK_READ_BYTES;
+use super::{CacheUse, OpenSegments, ReadBounds, ReadOutcome};
+use crate::io::{Class, Instant, Io};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
-use crate::log::segment::SegmentName;
-use crate::log::segment::offset_index::ChecksumRange;
-use crate::memory::{self, Loan, MemoryBudget, SpareMemory};
 use crate::record::batch::batches;
 
-/// A read position and its piece are dropped after one to two of these intervals.
+/// An unused position or piece is dropped after one to two of these intervals.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Memory charged for remembering one read position, including the task that loads its piece.
-const POSITION_BYTES: usize = 2 << 10;
-
-/// Consecutive, verified checksum ranges of one segment.
-pub(super) struct Piece {
-    segment: SegmentName,
-    ranges: Vec<(ChecksumRange, Bytes)>,
-    _loan: Loan,
-}
-
-impl Piece {
-    /// Returns the bytes of the longest prefix of `wanted` that this piece holds.
-    pub(super) fn matching(&self, segment: SegmentName, wanted: &[ChecksumRange]) -> impl Iterator<Item = Bytes> {
-        let pairs = self.ranges.iter().zip(wanted);
-        pairs.map_while(move |((range, bytes), wanted)| {
-            (self.segment == segment && range == wanted).then(|| bytes.clone())
-        })
-    }
-}
+/// Memory charged for remembering one position.
+const POSITION_BYTES: usize = 160;
+/// Memory charged for a task that loads a piece.
+const TASK_BYTES: usize = 2 << 10;
 
 /// The state kept for the offset at which a recent read ended.
 struct Position {
-    piece: Receiver<Piece>,
     progress: Progress,
+    /// When reads at this position may begin, and whether they are fast enough to pause. Set by the first of them.
+    pause: Option<(Instant, bool)>,
     expires_next: bool,
-    _cancel_on_drop: Sender<()>,
-    _loan: Loan,
 }
 
-/// One core's read positions and pieces.
+/// One core's read positions.
+#[derive(Default)]
 pub(super) struct ReadAhead {
-    memory: SpareMemory,
     positions: RefCell<BTreeMap<(PartitionId, i64), Position>>,
     has_expiry_task: Cell<bool>,
 }
 
-impl ReadAhead {
-    pub(super) fn new(budget: &MemoryBudget) -> ReadAhead {
-        let memory = SpareMemory::new(budget, memory::Class::ReadAhead);
-        ReadAhead { memory, positions: RefCell::default(), has_expiry_task: Cell::new(false) }
+/// Drops the positions and pieces of a partition.
+pub(super) fn invalidate(opened: &OpenSegments, id: PartitionId) {
+    let mut positions = opened.0.read_ahead.positions.borrow_mut();
+    while let Some((&key, _)) = positions.range((id, i64::MIN)..=(id, i64::MAX)).next() {
+        positions.remove(&key);
+        opened.0.read_cache.release(POSITION_BYTES);
     }
+    opened.0.read_cache.invalidate(id);
+}
 
-    /// Drops the positions and pieces of a partition.
-    pub(super) fn invalidate(&self, id: PartitionId) {
-        let mut positions = self.positions.borrow_mut();
-        while let Some((&key, _)) = positions.range((id, i64::MIN)..=(id, i64::MAX)).next() {
-            positions.remove(&key);
-        }
+async fn expire_until_empty(io: Io, opened: OpenSegments) {
+    let ReadAhead { positions, has_expiry_task } = &opened.0.read_ahead;
+    while !positions.borrow().is_empty() || !opened.0.read_cache.is_empty() {
+        io.sleep(EXPIRY_INTERVAL).await;
+        let before = positions.borrow().len();
+        positions.borrow_mut().retain(|_, position| !std::mem::replace(&mut position.expires_next, true));
+        opened.0.read_cache.release((before - positions.borrow().len()) * POSITION_BYTES);
+        // A reader's positions expire with its own pieces, so an earlier one belongs to a reader that is behind.
+        opened.0.read_cache.expire(|id, end| positions.borrow().range((id, i64::MIN)..(id, end)).next().is_some());
     }
+    has_expiry_task.set(false);
+}
 
-    async fn expire_until_empty(&self, io: &Io) {
-        while !self.positions.borrow().is_empty() {
-            io.sleep(EXPIRY_INTERVAL).await;
-            self.positions.borrow_mut().retain(|_, position| !std::mem::replace(&mut position.expires_next, true));
-        }
-        self.has_expiry_task.set(false);
+/// Makes sure that the present positions and pieces expire.
+pub(super) fn schedule_expiry(io: &Io, opened: &OpenSegments) {
+    if !opened.0.read_ahead.has_expiry_task.replace(true) {
+        io.spawn(Class::CatchUp, expire_until_empty(io.clone(), opened.clone()));
     }
 }
 
-/// Returns the same batches as [`super::read`], but paces a sequential read and reads ahead of it.
+/// Returns the same batches as [`super::read`], but uses the read cache, paces a sequential read and reads ahead of it.
 /// `write_rate` is the rate of the core's durable writes, in bytes per second.
 pub(crate) async fn read_sequentially(
     io: &Io,
@@ -97,90 +80,88 @@ pub(crate) async fn read_sequentially(
     bounds: ReadBounds,
     write_rate: u64,
 ) -> io::Result<ReadOutcome> {
-    let mut position = opened.0.read_ahead.positions.borrow_mut().remove(&(log.borrow().id, bounds.offset));
-    let piece = match &mut position {
-        Some(position) => {
-            if position.progress.may_pause(bounds.offset, log.borrow().log_end_offset()) {
-                let delay = opened.disk_of(&log.borrow().dir).pacer.delay(io.now(), write_rate);
-                if !delay.is_zero() {
-                    io.sleep(delay).await;
-                }
-            }
-            (&mut position.piece).await
-        }
-        None => None,
+    let id = log.borrow().id;
+    let now = io.now();
+    let disk = opened.disk_of(&log.borrow().dir);
+    let arrive = |position: &mut Position| {
+        let (ready_at, may_pause) = *position.pause.get_or_insert_with(|| {
+            let may_pause = position.progress.may_pause(bounds.offset, log.borrow().log_end_offset());
+            let uses_disk = may_pause && !opened.0.read_cache.has_been_used(id, bounds.offset);
+            (if uses_disk { now + disk.pacer.delay(now, write_rate) } else { now }, may_pause)
+        });
+        let turn = if may_pause { now + disk.pacer.send_delay(now, bounds.max_bytes, write_rate) } else { now };
+        (position.progress, ready_at.max(turn))
     };
-    let outcome = super::read_with(io, log, opened, bounds, piece.as_ref()).await?;
-    drop(piece);
+    let position = opened.0.read_ahead.positions.borrow_mut().get_mut(&(id, bounds.offset)).map(arrive);
+    if let Some((_, ready_at)) = position.filter(|(_, ready_at)| *ready_at > now) {
+        io.sleep_until(ready_at).await;
+    }
+    let was_cached = opened.0.read_cache.covers(id, bounds.offset);
+    let outcome = super::read_with(io, log, opened, bounds, CacheUse::Shared).await?;
     if let ReadOutcome::Batches(chunks) = &outcome
         && let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last())
     {
-        expect_read(
-            io,
-            log,
-            opened,
-            ReadBounds { offset: last.last_offset() + 1, ..bounds },
-            position.map(|position| position.progress),
-        );
+        let next = ReadBounds { offset: last.last_offset() + 1, ..bounds };
+        expect_read(io, log, opened, next, position.map(|(progress, _)| progress), was_cached);
     }
     Ok(outcome)
 }
 
 /// Remembers the position of the read `next`. Starts to load its piece if the reader is sequential, in which
-/// case it has a `previous` progress.
-fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds, previous: Option<Progress>) {
-    let (ahead, key) = (&opened.0.read_ahead, (log.borrow().id, next.offset));
-    let needs_disk = next.offset < next.end_offset && !super::is_in_memory(&log.borrow(), next.offset);
-    if !needs_disk || log.borrow().is_deleted() || ahead.positions.borrow().contains_key(&key) {
-        return;
-    }
-    let Some(loan) = ahead.memory.try_borrow(POSITION_BYTES) else { return };
-    let ((loaded, piece), (cancel, cancelled)) = (oneshot(), oneshot());
-    let progress = previous.unwrap_or(Progress::new(next.offset, log.borrow().log_end_offset()));
-    let position = Position { piece, progress, expires_next: false, _cancel_on_drop: cancel, _loan: loan };
-    ahead.positions.borrow_mut().insert(key, position);
-    if previous.is_some() {
-        let (task_io, log, opened) = (io.clone(), log.clone(), opened.clone());
-        io.spawn(Class::CatchUp, async move {
-            if let Some(piece) = load(&task_io, &log, &opened, next, cancelled).await {
-                loaded.send(piece);
-            }
-        });
-    }
-    if !ahead.has_expiry_task.replace(true) {
-        let (task_io, opened) = (io.clone(), opened.clone());
-        io.spawn(Class::CatchUp, async move { opened.0.read_ahead.expire_until_empty(&task_io).await });
-    }
-}
-
-/// Loads the piece for a read. Returns `None` on an error, if memory is short, or if `cancelled` resolves early.
-async fn load(
+/// case it has a `previous` progress. `was_cached` is false if the reader has just used the disk.
+fn expect_read(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
-    bounds: ReadBounds,
-    cancelled: Receiver<()>,
-) -> Option<Piece> {
-    let disk = opened.disk_of(&log.borrow().dir);
-    let prepare = async {
-        let permits = (disk.reads.acquire(1).await, opened.permit_for(io, log).await.ok()?);
-        let plan = super::plan_read(&log.borrow(), bounds.offset)?;
-        let (file, index) = plan.open(io, opened).await.ok()?;
-        let ranges = plan.select(&index, bounds)?.to_vec();
-        let capacity = super::aligned_span(&ranges).1.next_power_of_two();
-        if capacity > 2 * DISK_READ_BYTES {
-            return None;
-        }
-        let loan = opened.0.read_ahead.memory.try_borrow(capacity)?;
-        let in_flight = disk.bytes.acquire(super::total_length(&ranges)).await;
-        Some((plan.segment.name(), file, ranges, loan, (permits, in_flight)))
+    next: ReadBounds,
+    previous: Option<Progress>,
+    was_cached: bool,
+) {
+    let key = (log.borrow().id, next.offset);
+    let needs_disk = next.offset < next.end_offset && !super::is_in_memory(&log.borrow(), next.offset);
+    if !needs_disk || log.borrow().is_deleted() {
+        return;
+    }
+    let mut positions = opened.0.read_ahead.positions.borrow_mut();
+    let cache = &opened.0.read_cache;
+    let is_due = match positions.get(&key) {
+        // The reader that has used the position is too far ahead for its pieces to be cached.
+        Some(position) => position.pause.is_some() && !was_cached && !cache.covers(key.0, key.1),
+        None => cache.try_charge(POSITION_BYTES),
     };
-    let (segment, file, ranges, loan, _permits) = or(async { cancelled.await.and(None) }, prepare).await?;
-    // A submitted read cannot be cancelled, so it keeps its memory and permits until it completes.
-    let (start, len) = super::aligned_span(&ranges);
+    if !is_due {
+        return;
+    }
+    let progress = previous.unwrap_or(Progress::new(next.offset, log.borrow().log_end_offset()));
+    positions.insert(key, Position { progress, pause: None, expires_next: false });
+    schedule_expiry(io, opened);
+    if previous.is_some() && cache.try_charge(TASK_BYTES) {
+        let (task_io, log, opened) = (io.clone(), log.clone(), opened.clone());
+        io.spawn(Class::CatchUp, async move {
+            load(&task_io, &log, &opened, next).await;
+            opened.0.read_cache.release(TASK_BYTES);
+        });
+    }
+}
+
+/// Loads the piece for a read into the cache. Returns `None` on an error, or if the piece is not needed or does not fit.
+async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, bounds: ReadBounds) -> Option<()> {
+    let disk = opened.disk_of(&log.borrow().dir);
+    let _permits = (disk.reads.acquire(1).await, opened.permit_for(io, log).await.ok()?);
+    let plan = super::plan_read(&log.borrow(), bounds.offset)?;
+    opened.0.read_ahead.positions.borrow().contains_key(&(plan.id, bounds.offset)).then_some(())?;
+    let (file, index) = plan.open(io, opened).await.ok()?;
+    let cache = &opened.0.read_cache;
+    let ranges = Some(cache.missing(plan.id, plan.segment.name(), plan.select(&index, bounds)?));
+    let ranges = ranges.filter(|ranges| !ranges.is_empty())?;
+    let load = cache.begin_load(plan.id, plan.segment.name(), ranges)?;
+    schedule_expiry(io, opened);
+    let _in_flight = disk.bytes.acquire(super::total_length(ranges)).await;
+    let (start, len) = super::aligned_span(ranges);
     let began = io.now();
     let bytes = file.read_at(start, len).await.ok()?.freeze();
     disk.pacer.record(len, io.now().since(began));
-    let ranges = ranges.iter().map_while(|range| Some((*range, super::verified(&bytes, start, range)?))).collect();
-    Some(Piece { segment, ranges, _loan: loan })
+    io.stats().reads.disk_bytes.add(len as u64);
+    load.finish(ranges.iter().map_while(|range| super::verified(&bytes, start, range)).collect(), false);
+    Some(())
 }

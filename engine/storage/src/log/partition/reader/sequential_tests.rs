@@ -1,4 +1,4 @@
-//! Tests of read-ahead and of the limits per data directory.
+//! Tests of read-ahead, of shared reads and of the limits per data directory.
 
 use std::time::Duration;
 
@@ -36,7 +36,13 @@ impl Fixture {
 
     /// Writes a log to `data_dir`. Each value is filled with `first_value` plus the record's offset.
     fn log(&self, data_dir: &'static str, first_value: u8) -> SharedLog {
-        let mut log = Log::restore(LogCheckpoint::new(ID), "t", Path::new(data_dir).join("t-0"), Default::default());
+        self.log_of(ID.partition, data_dir, first_value)
+    }
+
+    fn log_of(&self, partition: i32, data_dir: &'static str, first_value: u8) -> SharedLog {
+        let id = PartitionId { partition, ..ID };
+        let dir = Path::new(data_dir).join(format!("t-{partition}"));
+        let mut log = Log::restore(LogCheckpoint::new(id), "t", dir, Default::default());
         for number in 0..BATCHES {
             let mut batch = BatchBuilder::new();
             batch.append(1, None, Some(&vec![first_value + number; VALUE_BYTES]), &[]);
@@ -44,7 +50,7 @@ impl Fixture {
             crate::record::batch::set_base_offset(&mut bytes, base_offset);
             let entry = Entry {
                 kind: EntryKind::Append,
-                id: ID,
+                id,
                 owner_epoch: 0,
                 base_offset,
                 end_offset: base_offset + 1,
@@ -107,12 +113,58 @@ fn a_sequential_reader_does_not_wait_for_the_disk() {
     assert_eq!(fixture.read(&log, 3, 3), (vec![3, 4, 5], true), "the disk provides the rest");
     assert_eq!(fixture.read(&log, 6, 2), (vec![6, 7], false));
     assert_eq!(fixture.read(&log, 8, 2), (vec![8, 9], false));
-    assert_eq!(fixture.memory.used(Class::ReadAhead), 0);
+}
+
+#[test]
+fn concurrent_readers_share_one_disk_read() {
+    let fixture = Fixture::new(64 << 20);
+    let (log, opened) = (fixture.log("/a", 0), fixture.opened.clone());
+    let addresses = fixture.world.block_on(fixture.node, |io| async move {
+        let read = || async {
+            match read_sequentially(&io, &log, &opened, bounds(0, 2), 0).await {
+                Ok(ReadOutcome::Batches(chunks)) => chunks,
+                other => panic!("{other:?}"),
+            }
+        };
+        let (first, second) = futures_lite::future::zip(read(), read()).await;
+        [first, second, read().await].map(|chunks| chunks[0].as_ptr().addr())
+    });
+    assert_eq!(addresses, [addresses[0]; 3]);
+}
+
+#[test]
+fn cancelled_read_does_not_block_the_readers_that_joined_it() {
+    let fixture = Fixture::new(64 << 20);
+    let log = fixture.primed_log();
+    let opened = fixture.opened.clone();
+    let outcome = fixture.world.block_on(fixture.node, |io| async move {
+        let [mut first, mut second] =
+            [(); 2].map(|()| Box::pin(read_sequentially(&io, &log, &opened, bounds(7, 1), 0)));
+        assert!(poll_once(&mut first).await.is_none() && poll_once(&mut second).await.is_none());
+        drop(first);
+        second.await
+    });
+    assert!(matches!(outcome, Ok(ReadOutcome::Batches(chunks)) if chunks.len() == 1));
+}
+
+#[test]
+fn oldest_piece_is_evicted_and_the_tail_keeps_its_memory() {
+    let fixture = Fixture::new(32 << 20);
+    let logs: Vec<_> =
+        (0..).zip(["/a", "/b", "/c", "/d"]).map(|(partition, dir)| fixture.log_of(partition, dir, 0)).collect();
+    let for_tails = fixture.memory.limit(Class::TailCache);
+    for log in &logs {
+        assert!(fixture.read(log, 0, 5).1 && !fixture.read(log, 0, 5).1);
+        assert!(fixture.memory.used(Class::DiskReads) <= fixture.memory.limit(Class::DiskReads));
+    }
+    assert_eq!(fixture.memory.limit(Class::TailCache), for_tails);
+    assert!(fixture.read(&logs[0], 0, 5).1);
 }
 
 #[test]
 fn nothing_is_read_ahead_without_memory() {
-    let fixture = Fixture::new(1 << 20);
+    let fixture = Fixture::new(32 << 20);
+    assert!(fixture.opened.0.read_cache.try_charge(fixture.memory.limit(Class::DiskReads)));
     assert_eq!(fixture.read(&fixture.primed_log(), 2, 1), (vec![2], true));
 }
 
@@ -129,13 +181,13 @@ fn expiry_and_invalidation_release_a_piece() {
     for expires in [true, false] {
         let fixture = Fixture::new(64 << 20);
         fixture.primed_log();
-        assert!(fixture.memory.used(Class::ReadAhead) > VALUE_BYTES);
+        assert!(fixture.memory.used(Class::DiskReads) > VALUE_BYTES);
         if expires {
             fixture.world.run_for(Duration::from_secs(5))
         } else {
             fixture.opened.invalidate(ID)
         }
-        assert_eq!(fixture.memory.used(Class::ReadAhead), 0);
+        assert_eq!(fixture.memory.used(Class::DiskReads), 0);
     }
 }
 

@@ -210,7 +210,8 @@ class Kafka(Node):
             "controller.quorum.voters": voters(nodes), "log.dirs": self.dir / "data",
             # By default, the files of a deleted topic stay for a minute.
             "log.segment.delete.delay.ms": 200, "log.initial.task.delay.ms": 1000,
-            "offsets.topic.replication.factor": 1, **self.settings,
+            "offsets.topic.replication.factor": 1, "transaction.state.log.replication.factor": 1,
+            "transaction.state.log.min.isr": 1, **self.settings,
         }
         path = self.dir / "server.properties"
         path.write_text("".join(f"{key}={value}\n" for key, value in properties.items()))

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the published comparison with Apache Kafka, RabbitMQ, ActiveMQ and NATS JetStream, and draws its report.
 #
-# scripts/bench-peers.sh [OPTION...] [single fetch paper cluster]
+# scripts/bench-peers.sh [OPTION...] [pipelines single fetch paper cluster]
 #   --help lists the options, and scripts/README.md explains the sections and the results.
 #
 # Needs Python 3.11 with venv, a JDK (17 or later) and Maven. Installing the peers of `paper` also needs Go and

@@ -146,7 +146,8 @@ def main():
     if not options.redraw:
         for package in install.VERSIONS if "paper" in options.sections else ["kafka"]:
             install.path(package)
-        minutes = {name: PLANS[name].expected_seconds(options, name == options.sections[0]) / 60 for name in options.sections}
+        first = next((name for name in options.sections if name != "pipelines"), None)
+        minutes = {name: PLANS[name].expected_seconds(options, name == first) / 60 for name in options.sections}
         parts = ", ".join(f"{name} {value:.1f}" for name, value in minutes.items())
         print(f"expected duration: {sum(minutes.values()):.1f} minutes ({parts})")
         if options.install:

@@ -48,7 +48,7 @@ def draw_bars(axes, section, case, metric):
 
 
 def bars(section, cases):
-    """Draws a row of panels per case, with one panel per metric."""
+    """Draws a row of panels per case, with one panel for each of its first two metrics."""
     heights = [0.45 + 0.25 * len(section.measured(case)) for case in cases]
     figure = Figure((WIDTH_INCHES, sum(heights) + 0.9))
     for case, row in zip(cases, figure.subplots(len(cases), 2, squeeze=False, sharey="row", height_ratios=heights)):
@@ -96,6 +96,8 @@ def curves(section, cases):
 
 
 KINDS = {
+    "saturated": (bars, "at saturation"),
+    "fixed-rate": (bars, "at fixed rates"),
     "produce": (bars, "producing at saturation"),
     "low-rate": (bars, "produce latency at a low rate"),
     "latency": (curves, "produce latency against offered load"),

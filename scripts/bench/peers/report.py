@@ -114,7 +114,7 @@ def add_failures(document, section):
 def add_conditions(document, section):
     """Shows whether the JVMs were warm, the clients were the bottleneck, or the machine was busy."""
     rows, jit_shares, disturbed = [], collections.defaultdict(list), 0
-    runs = [run for run in section.runs if run["round"] and "records" in run]
+    runs = [run for run in section.runs if run["round"] and "wall_s" in run]
     for run in runs:
         capacity, jit = run["wall_s"] * section.header["cpus"], run.get("jit_cpu_s", 0) / run["cpu_s"]
         other = max(0, run["machine_cpu_s"] - run["cpu_s"] - run["client_cpu_s"]) / capacity

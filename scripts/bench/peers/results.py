@@ -29,8 +29,10 @@ METRICS = {
     "mb": Metric("MB/s", lambda run: run["bytes"] / 1e6 / run["seconds"], True),
     "cpu_gb": Metric("broker CPU seconds per GB", lambda run: broker_cpu(run) * 1e9 / run["bytes"]),
     "cpu_record": Metric("broker CPU µs per record", lambda run: broker_cpu(run) * 1e6 / run["records"]),
+    "cores": Metric("broker CPU in cores", lambda run: broker_cpu(run) / run["seconds"]),
     "p50": Metric("p50 latency, ms", lambda run: run.get("p50_ms")),
     "p99": Metric("p99 latency, ms", lambda run: run.get("p99_ms")),
+    "end_to_end_p99": Metric("end-to-end p99 latency, ms", lambda run: run.get("end_to_end_p99_ms")),
 }
 
 
@@ -90,7 +92,7 @@ class Section:
     def spreads(self, case, metric):
         found = {}
         for name, runs in self.measured(case).items():
-            values = (METRICS[metric].of_run(run) for run in runs if "records" in run)
+            values = (METRICS[metric].of_run(run) for run in runs if "bytes" in run)
             errors = [run["error"] for run in runs if "error" in run]
             was_run = sum(error.startswith("not run") for error in errors) < len(runs)
             found[name] = Spread([value for value in values if value is not None], len(errors), len(runs), was_run)

@@ -9,6 +9,7 @@ import bench
 
 from . import install, queues
 from .logs import LARGE
+from .pipelines import ROUND_SECONDS, pipelines
 from .processes import JavaClient, RunFailed
 from .queues import BATCHES, MESSAGE_BYTES, PREFETCH, WINDOW
 from .results import number
@@ -168,12 +169,19 @@ class Plan:
     runs_per_round: int
 
     def expected_seconds(self, options, is_first):
+        if self.run is pipelines:
+            return self.setup_seconds + ROUND_SECONDS * options.rounds
         warmups = self.warmups + (0.75 if is_first and self.run is not cluster else 0)
         return self.setup_seconds + warmups * options.warmup + self.runs_per_round * options.rounds * (options.seconds + 0.7)
 
 
-# In running order. The first three sections share their Corelog and Kafka processes.
+# In running order. `single`, `fetch` and `paper` share their Corelog and Kafka processes.
 PLANS = {
+    "pipelines": Plan(pipelines, "Producers with consumers",
+                      "loadgen's workloads on one node, with consumer groups that follow the producers. A saturated run lasts "
+                      "40 s, and its second half counts. A run at a fixed rate lasts 5 s. Corelog has its default flags, and "
+                      "starts on an empty directory for every run. In this section, Kafka's CPU time includes JIT "
+                      "compilation. The p50 and p99 latencies are those of Produce requests.", 200, 0, 0),
     "single": Plan(single, "One node",
                    "Saturated producers, then fixed loads. Latency runs from a request's scheduled time to its "
                    "acknowledgement.", 45, 0.3, 25),

@@ -128,6 +128,12 @@ impl Client {
         self.is_token_authenticated.get()
     }
 
+    /// Forgets the fetched and the verified partitions. The next request that needs them builds them again.
+    pub(crate) fn clear_caches(&self) {
+        self.last_partitions.set(None);
+        self.verified_partitions.set(None);
+    }
+
     /// Returns the deadline for a request that waits for records: `max_wait_ms` after `now`, or the end of the SASL
     /// session if that is earlier.
     pub fn fetch_deadline(&self, now: Instant, max_wait_ms: i32) -> Instant {

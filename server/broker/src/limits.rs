@@ -179,6 +179,9 @@ pub const OVERSIZED_STALL: Duration = Duration::from_secs(3);
 /// How long a fetch without any records waits for the memory to read an oversized batch, even beyond its `max_wait_ms`.
 pub const OVERSIZED_FETCH_WAIT: Duration = Duration::from_secs(10);
 
+/// Idle time after which a connection forgets its fetched and verified partitions, so that others can use the memory.
+pub const CONNECTION_CACHE_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Interval between checks for idle and stalled connections.
 pub const REAPER_INTERVAL: Duration = Duration::from_secs(1);
 

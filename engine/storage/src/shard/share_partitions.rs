@@ -284,7 +284,8 @@ impl Shares {
             // Failed entries must expire too, because any client can name groups that do not exist.
             State::Failed(_) => now.since(entry.last_used) >= SHARE_LOAD_RETRY_DELAY,
         };
-        for (id, group) in self.keys(|entry| is_idle(entry) && entry.watchers.count() == 0) {
+        // A watcher may belong to an abandoned session. Unloading marks it, so an active member loads the state again.
+        for (id, group) in self.keys(is_idle) {
             self.unload(id, &group);
         }
     }

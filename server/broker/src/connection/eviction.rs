@@ -33,7 +33,7 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
 /// Task that periodically closes idle and stalled connections. It also does this other periodic work:
 /// - It copies responses that clients are not reading into buffers of their own. They would otherwise keep shared
 ///   buffers from being freed.
-/// - It returns freed memory to the OS.
+/// - It clears the caches of idle connections, and returns freed memory to the OS.
 /// - It resets the audit log's rate limits.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
@@ -57,6 +57,9 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
             yield_budget.spend(1).await;
             connection.detect_disconnect(now);
             connection.window.borrow_mut().queue.shrink_to_fit();
+            if now.since(connection.last_active.get()) >= limits::CONNECTION_CACHE_TIMEOUT {
+                connection.client.clear_caches();
+            }
             if connection.has_timed_out(now) {
                 tracing::debug!(peer = %connection.client.peer, "closing idle or stalled connection");
                 connection.stream.shutdown();

@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use engine::io::Io;
+use engine::limits::SHARE_IDLE_TIMEOUT;
+use engine::memory::Class;
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
 use engine::protocol::messages::alter_share_group_offsets::{
@@ -477,6 +479,31 @@ pub(crate) fn idle_member_receives_records_that_another_member_releases() {
         assert_eq!(second.fetch(&[0], 0).await, []);
         assert_eq!(first.acknowledge(0, 0, 4, &[RELEASE]).await, E::None);
         assert_eq!(second.fetch(&[], 0).await, [(0, 0, 4, 2)], "lost wake-up");
+    });
+}
+
+#[test]
+fn member_that_stops_fetching_keeps_no_share_partition_loaded() {
+    let (broker, topic) = broker(1, 1, 1, &[EARLIEST]);
+    let stats = broker.stats();
+    let used = move || stats.iter().map(|core| core.memory[Class::Groups as usize].get()).sum::<i64>();
+    broker.run_client(move |io, address| async move {
+        let mut member = Member::join(&io, address, 1, topic).await;
+        assert_eq!(member.fetch_all(&[0], 1).await, [(0, 0, 0, 1)]);
+        assert_eq!(member.acknowledge(0, 0, 0, &[ACCEPT]).await, E::None);
+        assert_eq!(member.fetch(&[], 0).await, []);
+        let mut usage = Vec::new();
+        // The two samples are just before and after the timeout.
+        for seconds in [SHARE_IDLE_TIMEOUT.as_secs() - 20, 40] {
+            for _ in 0..seconds / 10 {
+                io.sleep(Duration::from_secs(10)).await;
+                member.heartbeat().await;
+            }
+            usage.push(used());
+        }
+        assert!(usage[1] < usage[0], "the share partition must be unloaded: {usage:?}");
+        produce(&mut member.client, "t", 0, 1).await;
+        assert_eq!(member.fetch_all(&[], 1).await, [(0, 1, 1, 1)]);
     });
 }
 

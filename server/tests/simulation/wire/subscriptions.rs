@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use engine::memory::Class;
 use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
 use engine::protocol::messages::create_acls::CreateAclsRequest;
 use engine::protocol::messages::end_txn::EndTxnRequest;
@@ -317,4 +318,23 @@ pub(crate) fn watchers_end_with_their_session_or_connection() {
     });
     broker.run_for(Duration::from_secs(1));
     assert_eq!(broker.on_core(async |core| core.watchers()), 0, "watchers are left");
+}
+
+#[test]
+fn idle_connection_returns_its_cache() {
+    let broker = TestBroker::new(1, &[]);
+    let stats = broker.stats();
+    let cached = move || stats.iter().map(|core| core.memory[Class::ConnectionCaches as usize].get()).sum::<i64>();
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "c").await;
+        client.create_topic("t", 1).await;
+        produce(&mut client, "t", 0, 3).await;
+        let request = FetchRequest { session_epoch: -1, max_bytes: 1 << 20, ..Default::default() };
+        assert_eq!(Session { request: request.clone() }.fetch(&mut client, &[(0, 3)]).await, [(0, 0, 3, 0, 0)]);
+        io.sleep(Duration::from_secs(5)).await;
+        assert!(cached() > 0);
+        io.sleep(Duration::from_secs(125)).await;
+        assert_eq!(cached(), 0);
+        assert_eq!(Session { request }.fetch(&mut client, &[(0, 3)]).await, [(0, 0, 3, 0, 0)]);
+    });
 }

@@ -204,7 +204,7 @@ pub struct RequestContext {
     pub working_memory: RefCell<WorkingMemory>,
     /// For a large fetch, the memory reserved for its response without the records.
     pub fetch_memory: Cell<Option<Box<Reservation>>>,
-    /// The connection starts no further request until this is dropped; see [`crate::apis::Execution::Ordered`].
+    /// The connection starts no further request until this is dropped; see `crate::apis::Execution::Ordered`.
     pub turn: Cell<Option<Sender<()>>>,
 }
 

@@ -86,11 +86,25 @@ impl ReadOutcome {
     }
 }
 
-/// Cache key of a sealed segment: partition, name and size. The size distinguishes a segment from its truncated
-/// version.
-type Key = (PartitionId, SegmentName, u64);
+/// Identifies one state of a segment. A segment that is not sealed can grow, and any segment can be truncated.
+#[derive(Clone, Copy, PartialEq)]
+struct Key {
+    id: PartitionId,
+    name: SegmentName,
+    size: u64,
+    closed_ranges: u32,
+    open_range: Option<ChecksumRange>,
+    aborted: u32,
+}
 
-/// A cache entry: a sealed segment's open file and its index.
+impl Key {
+    fn new(id: PartitionId, segment: &Segment) -> Key {
+        let Segment { size, ranges: closed_ranges, open_range, aborted, .. } = *segment;
+        Key { id, name: segment.name(), size, closed_ranges, open_range, aborted }
+    }
+}
+
+/// A cache entry: the open file and the index of a segment that is not open for writing.
 struct CachedSegment {
     key: Key,
     file: File,
@@ -110,6 +124,8 @@ struct Cache {
     max_cached: usize,
     memory: MemoryBudget,
     opened: RefCell<VecDeque<Rc<CachedSegment>>>,
+    /// The number of calls of [`OpenSegments::invalidate`]. An index that was loaded across one may be outdated.
+    invalidations: Cell<u64>,
     reads_left: Cell<usize>,
     /// Notified when a disk read ends. Concurrent reads are limited, so others may be waiting to start.
     ended: Notify,
@@ -192,6 +208,7 @@ impl OpenSegments {
             max_cached: descriptors.cached,
             memory: memory.clone(),
             opened: RefCell::default(),
+            invalidations: Cell::new(0),
             reads_left: Cell::new(reads),
             ended: Notify::default(),
             large_reads: FifoLock::default(),
@@ -211,7 +228,8 @@ impl OpenSegments {
 
     /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
     pub(crate) fn invalidate(&self, id: PartitionId) {
-        self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
+        self.0.opened.borrow_mut().retain(|opened| opened.key.id != id);
+        self.0.invalidations.update(|count| count + 1);
         read_ahead::invalidate(self, id);
     }
 
@@ -253,16 +271,18 @@ impl OpenSegments {
 
     fn get(&self, id: PartitionId, segment: &Segment) -> Option<Rc<CachedSegment>> {
         let mut cache = self.0.opened.borrow_mut();
-        let at = cache.iter().rposition(|opened| opened.key == (id, segment.name(), segment.size))?;
+        let key = Key::new(id, segment);
+        let at = cache.iter().rposition(|opened| opened.key == key)?;
         let opened = cache.remove(at)?;
         cache.push_back(opened.clone());
         Some(opened)
     }
 
-    /// Caches a sealed segment, evicting others as necessary. The segment is not cached if its index does not fit even
-    /// then.
+    /// Caches a segment in place of its other states, and evicts other segments as necessary. The segment is not cached
+    /// if its index does not fit even then.
     fn put(&self, key: Key, file: File, ranges: Rc<Vec<ChecksumRange>>) {
         let mut cache = self.0.opened.borrow_mut();
+        cache.retain(|opened| opened.key.id != key.id || opened.key.name != key.name);
         if cache.len() >= self.0.max_cached {
             cache.pop_front();
         }
@@ -519,10 +539,11 @@ impl DiskRead {
         if let Some(opened) = opened.get(self.id, &self.segment) {
             return Ok((opened.file.clone(), opened.ranges.clone()));
         }
+        let invalidations = opened.0.invalidations.get();
         let (file, ranges) = self.files(io).await?;
         let ranges = Rc::new(ranges);
-        if self.segment.sealed {
-            opened.put((self.id, self.segment.name(), self.segment.size), file.clone(), ranges.clone());
+        if opened.0.invalidations.get() == invalidations {
+            opened.put(Key::new(self.id, &self.segment), file.clone(), ranges.clone());
         }
         Ok((file, ranges))
     }

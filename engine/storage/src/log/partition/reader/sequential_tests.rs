@@ -8,7 +8,7 @@ use super::*;
 use crate::io::sim::{Faults, NodeId, World};
 use crate::limits::segment_descriptors;
 use crate::log::journal::commit_group::{Entry, EntryKind};
-use crate::log::partition::drain::{Pacing, drain};
+use crate::log::partition::drain::{Pacing, close_unless_locked, drain};
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::protocol::Uuid;
@@ -113,6 +113,21 @@ fn a_sequential_reader_does_not_wait_for_the_disk() {
     assert_eq!(fixture.read(&log, 3, 3), (vec![3, 4, 5], true), "the disk provides the rest");
     assert_eq!(fixture.read(&log, 6, 2), (vec![6, 7], false));
     assert_eq!(fixture.read(&log, 8, 2), (vec![8, 9], false));
+}
+
+/// The last segment of a log is closed after a restart, or when the log is idle.
+#[test]
+fn index_of_a_closed_last_segment_is_loaded_once() {
+    let fixture = Fixture::new(64 << 20);
+    let log = fixture.log("/a", 0);
+    let slots = OpenFileSlots::new(1, &fixture.memory, Notify::default());
+    let closed = log.clone();
+    fixture.world.block_on(fixture.node, |io| async move {
+        close_unless_locked(&io, &closed, &slots).await.expect("no faults");
+    });
+    assert!(log.borrow().segments.active.is_none() && !log.borrow().segments[0].sealed);
+    assert_eq!(fixture.read(&log, 0, 1), (vec![0], true));
+    assert_eq!(fixture.read(&log, 0, 1), (vec![0], false));
 }
 
 #[test]

@@ -90,13 +90,24 @@ fn small_requests_stay_within_their_budgets() {
     }
 }
 
-/// A consumer follows 960 partitions on 32 shards, and waits for each batch. The costs of producing are deducted.
 #[test]
 fn delivered_batch_stays_within_its_budgets() {
+    check_delivery(32, "2GiB", &[("Allocations", [45.0, 90.0]), ("Messages", [4.0, 4.0])]);
+}
+
+/// Idle shards read the clock for their timers, so this count needs a broker with few shards.
+#[test]
+fn delivered_batch_stays_within_its_budget_of_clock_reads() {
+    check_delivery(2, "512MiB", &[("ClockReads", [30.0, 30.0])]);
+}
+
+/// A consumer follows 960 partitions, and waits for each batch. The costs of producing are deducted. Each cost has one
+/// budget for fetches with a session, and one for fetches without.
+fn check_delivery(shards: usize, memory: &str, budgets: &[(&str, [f64; 2])]) {
     const PARTITIONS: i32 = 960;
     const BATCHES: usize = 64;
-    let folder = Folder::new("budgets-fetch");
-    let broker = start_with(&folder, 32, "2GiB", "");
+    let folder = Folder::new(&format!("budgets-fetch-{shards}"));
+    let broker = start_with(&folder, shards, memory, "");
     let [mut producer, mut consumer] = [(); 2].map(|()| Client::connect(broker.address).expect("the broker listens"));
     assert_eq!(producer.create_partitioned_topic(PARTITIONS).expect("the broker responds"), 0);
     let mut ends = vec![0; PARTITIONS as usize];
@@ -122,7 +133,7 @@ fn delivered_batch_stays_within_its_budgets() {
         };
         vec![FetchTopic { topic: TOPIC.into(), partitions: partitions.map(partition).collect(), ..Default::default() }]
     };
-    for (has_session, max_allocations) in [(true, 45.0), (false, 90.0)] {
+    for has_session in [true, false] {
         let topics = listing(&ends, 0..PARTITIONS);
         let session_epoch = if has_session { 0 } else { -1 };
         let mut request =
@@ -139,7 +150,8 @@ fn delivered_batch_stays_within_its_budgets() {
             assert!(frame.windows(5).any(|bytes| bytes == b"value"), "the response must have the record");
             request.topics = listing(&ends, if has_session { partition..partition + 1 } else { 0..PARTITIONS });
         });
-        for (name, budget) in [("Allocations", max_allocations), ("Messages", 4.0)] {
+        for (name, [with_session, without_session]) in budgets {
+            let budget = *if has_session { with_session } else { without_session };
             let cost = delivering(name) - producing(name);
             println!("session {has_session}, {name}: {cost:.2}");
             assert!(cost > 0.0 && cost <= budget, "{name}: {cost:.2} per delivered batch, with a budget of {budget}");

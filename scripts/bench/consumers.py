@@ -8,12 +8,15 @@ Usage: scripts/bench/consumers.py BINARY[,BINARY...] [CASE...]
   follower   the median delay of a record on a follower after the leader, at five records per second
   buffers    page faults per MB that a consumer reads from the disk
   tls        CPU time per GB that a consumer reads over TLS
+  java       broker CPU while Kafka's Java producer and consumer move 2,000 records/s through 2,000 partitions
+  librdkafka the same with kcat
+  KAFKA_LIBS     directory of Kafka's jars, for `java`; see scripts/lib/kafka-libs.sh
   LOADGEN        loadgen binary (the release build)
   ROUNDS         rounds, in which the binaries alternate (3)
   PRODUCE_MB_S   rate of the producer in `backlog`; use half of its maximum (120)
 """
 
-import contextlib, json, os, pathlib, re, statistics, subprocess, sys, tempfile, threading, time, urllib.request
+import contextlib, itertools, json, os, pathlib, re, statistics, subprocess, sys, tempfile, threading, time, urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.dont_write_bytecode = True
@@ -26,6 +29,8 @@ PRODUCE_MB_S = int(os.environ.get("PRODUCE_MB_S", 120))
 BATCHES = ["--record-bytes", "1024", "--batch-records", "60"]
 CONSUMERS = 20
 COMMITS = 20_000
+CLIENT_PARTITIONS = 2000
+CLIENT_RATE = 2000
 
 
 class Node(Broker):
@@ -78,7 +83,7 @@ def backlog(binary, folder):
     with Node(binary, folder) as node:
         node.fill("backlog", 6, 500)
         node.restart()
-        size = size_mib(node.data / "backlog-0") * 6 * 2**20
+        size = sum(size_mib(partition) for partition in node.data.glob("backlog-*")) * 2**20
         node.fill("live", 6, 1)
         produce = lambda: node.run("produce", "live", *BATCHES, "-r", str(PRODUCE_MB_S * 1000), "-d", "5s")
         produce()  # fills the tail cache
@@ -186,8 +191,56 @@ def tls(binary, folder):
         return {"cpu_s_per_gb": (node.cpu() - before) / 2.048}
 
 
+def with_clients(binary, folder, start_clients):
+    """Measures the broker for 10 s, once the consumer has had 15 s to join its group and reach the end of the log."""
+    with Node(binary, folder) as node, contextlib.closing(wire.Client(node.port)) as client:
+        client.create("t", CLIENT_PARTITIONS)
+        processes = start_clients(f"127.0.0.1:{node.port}")
+        try:
+            sample = lambda: (node.cpu(), node.metric(r'corelog_topic_records_(?:in|out)_total{topic="t"}'))
+            time.sleep(15)
+            before = sample()
+            time.sleep(10)
+            cores, records = [(now - then) / 10 for now, then in zip(sample(), before)]
+            assert records > 1.8 * CLIENT_RATE, f"the clients wrote and read only {records} records/s"
+            return {"cores": cores}
+        finally:
+            for process in processes:
+                process.kill()
+                process.wait()
+
+
+def java(binary, folder):
+    def tool(name, *flags):
+        command = ["java", "-cp", f"{os.environ['KAFKA_LIBS']}/*", f"org.apache.kafka.tools.{name}", "--topic", "t"]
+        return subprocess.Popen([*command, *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    def start_clients(address):
+        flags = ["--bootstrap-server", address, "--num-records", "1000000"]
+        return [tool("ConsumerPerformance", *flags, "--timeout", "60000"),
+                tool("ProducerPerformance", *flags, "--record-size", "1024", "--throughput", str(CLIENT_RATE))]
+
+    return with_clients(binary, folder, start_clients)
+
+
+def librdkafka(binary, folder):
+    def feed(pipe):
+        begun = time.monotonic()
+        with contextlib.suppress(BrokenPipeError):
+            for tick in itertools.count():
+                pipe.write((b"v" * 1024 + b"\n") * (CLIENT_RATE // 200))
+                time.sleep(max(0, begun + tick / 200 - time.monotonic()))
+
+    def start_clients(address):
+        producer = subprocess.Popen(["kcat", "-b", address, "-P", "-t", "t"], stdin=subprocess.PIPE, bufsize=0)
+        threading.Thread(target=feed, args=[producer.stdin], daemon=True).start()
+        return [producer, subprocess.Popen(["kcat", "-b", address, "-q", "-G", "g", "t"], stdout=subprocess.DEVNULL)]
+
+    return with_clients(binary, folder, start_clients)
+
+
 def main():
-    cases = {case.__name__: case for case in (backlog, hot, commits, follower, buffers, tls)}
+    cases = {case.__name__: case for case in (backlog, hot, commits, follower, buffers, tls, java, librdkafka)}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(cases):
         sys.exit(__doc__)
     binaries = sys.argv[1].split(",")

@@ -371,7 +371,7 @@ fn needed_packages(package: &str) -> BTreeSet<String> {
 #[test]
 fn crates_depend_only_on_what_they_may_know() {
     let allowed: [(&str, &[&str]); 5] = [
-        ("loadgen", &["engine/client", "engine/runtime", "engine/wire"]),
+        ("loadgen", &["engine/client", "engine/credentials", "engine/runtime", "engine/wire"]),
         ("engine/metadata", &["engine/runtime", "engine/wire"]),
         ("engine/coordinator", &["engine/runtime", "engine/wire"]),
         ("engine/control", &["engine/metadata", "engine/runtime", "engine/wire"]),
@@ -494,7 +494,8 @@ fn no_test_is_in_a_target_that_is_not_tested() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
-const MAY_BYPASS_IO: [&str; 11] = [
+const MAY_BYPASS_IO: [&str; 12] = [
+    "server/src/cli/interrupt.rs",
     "server/src/runtime.rs",
     "server/broker/src/run/sampler.rs",
     "server/src/gateway/connector.rs",

@@ -11,14 +11,14 @@ mod environment;
 mod kraft;
 mod listeners;
 mod names;
-pub mod properties;
+mod properties;
 mod providers;
 mod sizes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -49,193 +49,198 @@ use crate::remote_store::{Location, RemoteConfig};
 /// under the same name without the leading dashes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Serve {
+    /// Configuration file. A *.properties file is read as a Kafka server.properties. Any other file is read as TOML,
+    /// with flag names and Kafka broker configs as keys
+    #[arg(long, value_name = "FILE", help_heading = "Configuration")]
+    config: Option<PathBuf>,
+    /// Set a Kafka broker config, such as num.partitions=8. May be repeated
+    #[arg(long, value_name = "KEY=VALUE", help_heading = "Configuration")]
+    set: Vec<String>,
+    /// Check the configuration, including certificates and resource limits, and exit without starting the node. Writes
+    /// no file and opens no port
+    #[arg(long, help_heading = "Configuration")]
+    pub check_config: bool,
     /// Use defaults for tests and laptops: one unpinned shard, little memory and disk space, no initial rebalance delay
     /// and, without --data-dir, a temporary directory that is deleted at exit. Acknowledged records are still flushed
-    #[arg(long)]
+    #[arg(long, help_heading = "Configuration")]
     dev: bool,
+    /// Read the KAFKA_* variables, CLUSTER_ID and the files mounted below ROOT as Apache Kafka's container image does.
+    /// Corelog's image sets this flag to /
+    #[arg(long, value_name = "ROOT", help_heading = "Configuration")]
+    kafka_image: Option<PathBuf>,
     /// File to write once the node serves clients, as JSON with the bound addresses. Useful with port 0, which picks a
     /// free port. The node removes the file when it starts and when it exits
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Configuration")]
     ready_file: Option<PathBuf>,
-    /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
-    /// ./corelog-data]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Vec<PathBuf>,
-    /// Data directory to decommission. Its contents move to the other data directories, after which the node can be
-    /// started without it
-    #[arg(long, value_name = "DIR")]
-    retire_dir: Vec<PathBuf>,
-    /// Existing directory for the journals (write-ahead logs), usually on a device of its own. The broker cannot read
-    /// its partitions without this directory [default: the data directories]
-    #[arg(long, value_name = "DIR")]
-    journal_dir: Option<PathBuf>,
-    /// Former --journal-dir to decommission. Startup moves the journals to the data directories, after which the node
-    /// can be started without it
-    #[arg(long, value_name = "DIR")]
-    retire_journal_dir: Option<PathBuf>,
     /// Address to listen on for clients. NAME is PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL or a name from
     /// listener.security.protocol.map. May be repeated [default: PLAINTEXT://127.0.0.1:9092]
-    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
+    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',', help_heading = "Network")]
     listen: Vec<String>,
     /// Address to advertise to a listener's clients, like Kafka's advertised.listeners. May be repeated [default: the
     /// --listen address]
-    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
+    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',', help_heading = "Network")]
     advertise: Vec<String>,
-    /// Node id, unique within the cluster [default: 1]
-    #[arg(long, value_name = "N")]
-    node_id: Option<i32>,
-    /// Cluster id that clients see. A new cluster takes this id, and a node of a cluster with another id refuses to
-    /// start [default: the id from kafka-storage.sh format, otherwise a random one]
-    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
-    cluster_id: Option<String>,
-    /// Initial controller quorum, such as 1@a:9093,2@b:9093,3@c:9093. Use the same list on every node. A node that is
-    /// not listed joins as a broker [default: none, run as a single node]
-    #[arg(long, value_name = "ID@HOST:PORT,...")]
-    controllers: Option<String>,
-    /// Address to listen on for connections from other nodes [default: this node's address in --controllers]
-    #[arg(long, value_name = "HOST:PORT")]
-    cluster_listen: Option<String>,
-    /// Address to advertise to other nodes [default: this node's address in --controllers, otherwise the
-    /// --cluster-listen address]
-    #[arg(long, value_name = "HOST:PORT")]
-    cluster_advertise: Option<String>,
-    /// Address of the CONTROLLER listener, for admin clients that use bootstrap.controllers. If HOST is a wildcard such
-    /// as 0.0.0.0, the host of --cluster-advertise is advertised instead [default: none]
-    #[arg(long, value_name = "[PROTOCOL://]HOST:PORT")]
-    controller_listen: Option<String>,
-    /// Roles of this node: broker, controller, or broker,controller [default: broker, plus controller if the node is
-    /// listed in --controllers]
-    #[arg(long, value_name = "LIST")]
-    roles: Option<String>,
-    /// Rack of this broker. The replicas of a partition are spread across racks
-    #[arg(long, value_name = "NAME")]
-    rack: Option<String>,
-    /// CPUs to run on, such as 0-3,6. The partitions are divided among them, with one thread per CPU. May include CPUs
-    /// isolated with isolcpus [default: the CPUs in the affinity mask of the process, up to its cgroup CPU quota]
-    #[arg(long, value_name = "LIST")]
-    cores: Option<String>,
-    /// CPU to run the cluster metadata thread on. By default, the thread gets a dedicated CPU if there are at least
-    /// four CPUs, and a dedicated physical core if there are at least eight physical cores [default: the last CPU]
-    #[arg(long, value_name = "LIST")]
-    metadata_cores: Option<String>,
-    /// Total memory to use, as a size (8GiB) or a percentage of the machine or cgroup (75%). Up to half of it caches
-    /// recent records [default: 1GiB per core, at most half of the available memory]
-    #[arg(long, value_name = "SIZE|PERCENT%")]
-    memory: Option<String>,
+    /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
+    /// (/ready, /live), or off to disable them all [default: 127.0.0.1:9644, if the port is free]
+    #[arg(long, value_name = "HOST:PORT|off", alias = names::HTTP_ALIAS, help_heading = "Network")]
+    http: Option<String>,
+    /// Whether the --http address serves the web console and the admin API. read-only rejects all changes, including
+    /// new records [default: on, but beyond loopback only for callers who log in]
+    #[arg(long, value_name = "on|read-only|off", help_heading = "Network")]
+    console: Option<String>,
+    /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses, localhost
+    /// and the node's advertised names are always accepted. May be repeated
+    #[arg(long, value_name = "NAME", help_heading = "Network")]
+    console_host: Vec<String>,
+    /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
+    /// ./corelog-data]
+    #[arg(long, value_name = "DIR", help_heading = "Storage")]
+    data_dir: Vec<PathBuf>,
+    /// Existing directory for the journals (write-ahead logs), usually on a device of its own. The broker cannot read
+    /// its partitions without this directory [default: the data directories]
+    #[arg(long, value_name = "DIR", help_heading = "Storage")]
+    journal_dir: Option<PathBuf>,
     /// Total disk space for the journals, such as 2GiB. Each core has a journal: a write-ahead log that holds records
     /// until they are flushed to segments [default: starts small and grows with load to 512MiB per core, or less with
     /// more than eight cores or on a small disk]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     journal: Option<String>,
     /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). To stay below it, the broker
     /// deletes the oldest segments before their retention expires. When it leads a partition, the followers delete the
     /// same records [default: no limit]
-    #[arg(long, value_name = "SIZE|PERCENT%")]
+    #[arg(long, value_name = "SIZE|PERCENT%", help_heading = "Storage")]
     max_disk: Option<String>,
-    /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY or s3://BUCKET/PREFIX. Give every
-    /// node the same store. S3 credentials come from the AWS_* environment variables or the machine's role
-    #[arg(long, value_name = "URL")]
-    remote_store: Option<String>,
-    /// URL of an S3-compatible server, with its scheme and port [default: AWS]
-    #[arg(long, value_name = "URL")]
-    remote_endpoint: Option<String>,
-    /// Region of the S3 bucket [default: AWS_REGION, or us-east-1]
-    #[arg(long, value_name = "REGION")]
-    remote_region: Option<String>,
-    /// PEM file with a CA for the S3 server's certificate, in addition to the system's
-    #[arg(long, value_name = "FILE")]
-    remote_ca: Option<PathBuf>,
-    /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]
-    #[arg(long, value_name = "true|false")]
-    remote_verify: Option<bool>,
-    /// When to write record batches directly to their log segment instead of through the write-ahead journal: for busy
-    /// partitions under load (auto), never (off), or from a batch size such as 64KiB [default: auto]
-    #[arg(long, value_name = "auto|off|SIZE")]
-    journal_bypass: Option<String>,
-    /// Maximum number of journal writes under 64 KiB per second and directory, for volumes with an IOPS limit. Requests
-    /// wait longer, and more of them share a write [default: no limit]
-    #[arg(long, value_name = "N")]
-    journal_iops: Option<NonZeroU32>,
-    /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to epoll
-    /// with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
-    #[arg(long, value_name = "auto|uring|epoll")]
-    io: Option<String>,
-    /// Whether files bypass the page cache. off is as durable but slower. auto falls back to the page cache with a
-    /// warning on a filesystem without direct I/O, and on refuses such a filesystem [default: auto]
-    #[arg(long, value_name = "auto|on|off")]
-    direct_io: Option<String>,
+    /// CPU numbers to run on, such as 0-3,6. Each runs one shard: a thread that serves some of the partitions. May
+    /// include CPUs isolated with isolcpus [default: the CPUs in the affinity mask of the process, up to its cgroup CPU
+    /// quota]
+    #[arg(long, value_name = "LIST", help_heading = "CPUs and memory")]
+    cores: Option<String>,
+    /// Number of shards, in place of --cores. The broker chooses their CPUs: separate physical cores first, starting on
+    /// the NUMA node of the NIC and the disks
+    #[arg(long, value_name = "N", conflicts_with = "cores", help_heading = "CPUs and memory")]
+    shards: Option<NonZeroUsize>,
+    /// CPU to run the cluster metadata thread on. By default, the thread gets a dedicated CPU if there are at least
+    /// four CPUs, and a dedicated physical core if there are at least eight physical cores [default: the last CPU]
+    #[arg(long, value_name = "LIST", help_heading = "CPUs and memory")]
+    metadata_cores: Option<String>,
+    /// Total memory to use, as a size (8GiB) or a percentage of the machine or cgroup (75%). Up to half of it caches
+    /// recent records [default: 1GiB per core, at most half of the available memory]
+    #[arg(long, value_name = "SIZE|PERCENT%", help_heading = "CPUs and memory")]
+    memory: Option<String>,
     /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = "CPUs and memory")]
     spin_us: Option<u64>,
-    /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs
-    /// io_uring on Linux 6.2 or later, and uses locked memory (ulimit -l)
-    #[arg(long)]
-    zero_copy_send: bool,
-    /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
-    /// (/ready, /live), or off to disable them all [default: 127.0.0.1:9644, if the port is free]
-    #[arg(long, value_name = "HOST:PORT|off", alias = names::HTTP_ALIAS)]
-    http: Option<String>,
-    /// Whether the --http address serves the web console and the admin API. read-only rejects all changes, including
-    /// new records [default: on, but beyond loopback only for callers who log in]
-    #[arg(long, value_name = "on|read-only|off")]
-    console: Option<String>,
-    /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses, localhost
-    /// and the node's advertised names are always accepted. May be repeated
-    #[arg(long, value_name = "NAME")]
-    console_host: Vec<String>,
-    /// Log level: off, error, warn, info, debug or trace. A list such as info,engine_control::quorum=debug sets levels
-    /// for single modules. SIGHUP reads it again from the configuration file [default: info]
-    #[arg(long, value_name = "LEVEL")]
-    log_level: Option<String>,
-    /// Format of the log on standard error; json writes one object per line [default: text]
-    #[arg(long, value_name = "text|json")]
-    log_format: Option<String>,
-    /// Configuration file. A *.properties file is read as a Kafka server.properties. Any other file is read as TOML,
-    /// with flag names and Kafka broker configs as keys
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Read the KAFKA_* variables, CLUSTER_ID and the files mounted below ROOT as Apache Kafka's container image does.
-    /// Corelog's image sets this flag to /
-    #[arg(long, value_name = "ROOT")]
-    kafka_image: Option<PathBuf>,
-    /// Check the configuration, including certificates and resource limits, and exit without starting the node. Writes
-    /// no file and opens no port
-    #[arg(long)]
-    pub check_config: bool,
-    /// Set a Kafka broker config, such as num.partitions=8. May be repeated
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
+    /// Node id, unique within the cluster [default: 1]
+    #[arg(long, value_name = "N", help_heading = "Cluster")]
+    node_id: Option<i32>,
+    /// Initial controller quorum, such as 1@a:9093,2@b:9093,3@c:9093. Use the same list on every node. A node that is
+    /// not listed joins as a broker [default: none, run as a single node]
+    #[arg(long, value_name = "ID@HOST:PORT,...", help_heading = "Cluster")]
+    controllers: Option<String>,
+    /// Cluster id that clients see. A new cluster takes this id, and a node of a cluster with another id refuses to
+    /// start [default: the id from kafka-storage.sh format, otherwise a random one]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true, help_heading = "Cluster")]
+    cluster_id: Option<String>,
+    /// Address to listen on for connections from other nodes [default: this node's address in --controllers]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Cluster")]
+    cluster_listen: Option<String>,
+    /// Address to advertise to other nodes [default: this node's address in --controllers, otherwise the
+    /// --cluster-listen address]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Cluster")]
+    cluster_advertise: Option<String>,
+    /// Address of the CONTROLLER listener, for admin clients that use bootstrap.controllers. If HOST is a wildcard such
+    /// as 0.0.0.0, the host of --cluster-advertise is advertised instead [default: none]
+    #[arg(long, value_name = "[PROTOCOL://]HOST:PORT", help_heading = "Cluster")]
+    controller_listen: Option<String>,
+    /// Roles of this node: broker, controller, or broker,controller [default: broker, plus controller if the node is
+    /// listed in --controllers]
+    #[arg(long, value_name = "LIST", help_heading = "Cluster")]
+    roles: Option<String>,
+    /// Rack of this broker. The replicas of a partition are spread across racks
+    #[arg(long, value_name = "NAME", help_heading = "Cluster")]
+    rack: Option<String>,
     /// PEM, PKCS#12 or JKS file with this node's private key and certificate chain, reloaded when it changes. To use it
     /// between nodes too, include the DNS name corelog-node in the certificate and set --tls-ca
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     tls_cert: Option<PathBuf>,
     /// PEM, PKCS#12 or JKS file with the CA certificates used to verify clients and nodes. When set, SSL listeners
     /// require a client certificate by default
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     tls_ca: Option<PathBuf>,
     /// File with a shared secret of at least 32 bytes, identical on all nodes. Nodes then authenticate each other with
     /// the secret instead of certificates
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     cluster_secret: Option<PathBuf>,
     /// File with the initial SCRAM users, one NAME=PASSWORD per line. Used only if the cluster has no SCRAM users
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     scram_users: Option<PathBuf>,
     /// File with a bearer token or USER:PASSWORD that is required to read metrics. If --tls-cert is also set, metrics
     /// are served over TLS
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
     metrics_auth: Option<PathBuf>,
     /// File for the audit log (JSON lines) of failed authentications, denied requests and administrative changes; -
     /// means standard output [default: standard output if client authentication or ACLs are enabled]
-    #[arg(long, value_name = "FILE|-|off")]
+    #[arg(long, value_name = "FILE|-|off", help_heading = "Security")]
     audit_log: Option<PathBuf>,
     /// Allow listening on non-loopback addresses without encryption and authentication
-    #[arg(long)]
+    #[arg(long, help_heading = "Security")]
     insecure: bool,
+    /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY or s3://BUCKET/PREFIX. Give every
+    /// node the same store. S3 credentials come from the AWS_* environment variables or the machine's role
+    #[arg(long, value_name = "URL", help_heading = "Tiered storage")]
+    remote_store: Option<String>,
+    /// URL of an S3-compatible server, with its scheme and port [default: AWS]
+    #[arg(long, value_name = "URL", help_heading = "Tiered storage")]
+    remote_endpoint: Option<String>,
+    /// Region of the S3 bucket [default: AWS_REGION, or us-east-1]
+    #[arg(long, value_name = "REGION", help_heading = "Tiered storage")]
+    remote_region: Option<String>,
+    /// PEM file with a CA for the S3 server's certificate, in addition to the system's
+    #[arg(long, value_name = "FILE", help_heading = "Tiered storage")]
+    remote_ca: Option<PathBuf>,
+    /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]
+    #[arg(long, value_name = "true|false", help_heading = "Tiered storage")]
+    remote_verify: Option<bool>,
+    /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to epoll
+    /// with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
+    #[arg(long, value_name = "auto|uring|epoll", help_heading = "I/O")]
+    io: Option<String>,
+    /// Whether files bypass the page cache. off is as durable but slower. auto falls back to the page cache with a
+    /// warning on a filesystem without direct I/O, and on refuses such a filesystem [default: auto]
+    #[arg(long, value_name = "auto|on|off", help_heading = "I/O")]
+    direct_io: Option<String>,
+    /// When to write record batches directly to their log segment instead of through the write-ahead journal: for busy
+    /// partitions under load (auto), never (off), or from a batch size such as 64KiB [default: auto]
+    #[arg(long, value_name = "auto|off|SIZE", help_heading = "I/O")]
+    journal_bypass: Option<String>,
+    /// Maximum number of journal writes under 64 KiB per second and directory, for volumes with an IOPS limit. Requests
+    /// wait longer, and more of them share a write [default: no limit]
+    #[arg(long, value_name = "N", help_heading = "I/O")]
+    journal_iops: Option<NonZeroU32>,
+    /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs
+    /// io_uring on Linux 6.2 or later, and uses locked memory (ulimit -l)
+    #[arg(long, help_heading = "I/O")]
+    zero_copy_send: bool,
+    /// Log level: off, error, warn, info, debug or trace. A list such as info,engine_control::quorum=debug sets levels
+    /// for single modules. SIGHUP reads it again from the configuration file [default: info]
+    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
+    log_level: Option<String>,
+    /// Format of the log on standard error; json writes one object per line [default: text]
+    #[arg(long, value_name = "text|json", help_heading = "Logging")]
+    log_format: Option<String>,
+    /// Data directory to decommission. Its contents move to the other data directories, after which the node can be
+    /// started without it
+    #[arg(long, value_name = "DIR", help_heading = "Maintenance and recovery")]
+    retire_dir: Vec<PathBuf>,
+    /// Former --journal-dir to decommission. Startup moves the journals to the data directories, after which the node
+    /// can be started without it
+    #[arg(long, value_name = "DIR", help_heading = "Maintenance and recovery")]
+    retire_journal_dir: Option<PathBuf>,
     /// Accept data loss and continue with the data that remains. The node starts even if a data directory or journal
     /// (write-ahead log) is missing. Partitions that lost acknowledged records to disk corruption accept writes again.
     /// A node with a replaced disk rejoins its cluster even if no other replica has all the records. Use it for one
     /// start only, never in a service file
-    #[arg(long)]
+    #[arg(long, help_heading = "Maintenance and recovery")]
     accept_loss: bool,
     /// The flags that are set as environment variables.
     #[arg(skip)]
@@ -290,6 +295,8 @@ pub struct Settings {
     pub is_broker: bool,
     /// CPUs for the threads that serve partitions and clients (`--cores`); `None` for the default.
     pub cores: Option<Vec<usize>>,
+    /// The number of shards (`--shards`). Never set together with `cores`.
+    pub shards: Option<NonZeroUsize>,
     /// CPUs for the thread that runs the controller and takes part in the metadata quorum (`--metadata-cores`); `None`
     /// for the default.
     pub metadata_cores: Option<Vec<usize>>,
@@ -511,8 +518,14 @@ impl Serve {
         let has_temporary_dir = self.dev && self.apply_dev_defaults(&mut broker_configs)?;
         self.apply_default_listener();
         let (is_from_kafka, resolve_listener) = (self.kraft.has_kafka_listeners, |address: &str| self.resolve(address));
-        let mut listeners =
-            listeners::read(&self.listen, &self.advertise, is_from_kafka, &broker_configs, resolve_listener)?;
+        let mut listeners = listeners::read(
+            &self.listen,
+            &self.advertise,
+            is_from_kafka,
+            self.insecure,
+            &broker_configs,
+            resolve_listener,
+        )?;
         let (cluster, is_broker) = self.cluster(&mut listeners, &broker_configs)?;
         if (self.tls_cert.is_some() || self.tls_ca.is_some())
             && cluster.is_none()
@@ -567,6 +580,7 @@ impl Serve {
             is_broker,
             node_id: self.node_id.unwrap_or(1),
             cores: cores("cores", &self.cores)?,
+            shards: self.shards,
             metadata_cores: cores("metadata-cores", &self.metadata_cores)?,
             memory: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
@@ -652,7 +666,8 @@ impl Serve {
     /// that are set as environment variables.
     fn entries(&self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
         let file = file.unwrap_or_default();
-        let mut entries = if self.has_properties_file() { properties::parse(file)? } else { read_toml(file)? };
+        let mut entries =
+            if self.has_properties_file() { credentials::properties::parse(file)? } else { read_toml(file)? };
         self.container.iter().for_each(|container| container.overlay(&mut entries));
         if let Some(address) = entries.remove(names::HTTP_ALIAS) {
             entries.entry("http".to_owned()).or_insert(address);
@@ -782,7 +797,16 @@ impl Serve {
         fill(&mut self.controller_listen, take("controller-listen"));
         fill(&mut self.roles, take("roles"));
         fill(&mut self.rack, take("rack"));
-        fill(&mut self.cores, take("cores"));
+        let shards =
+            |text: String| text.parse().map_err(|_| format!("shards is '{text}'; expected a positive number."));
+        match (take("cores"), take("shards").map(shards).transpose()?) {
+            // Either flag replaces both settings.
+            _ if self.cores.is_some() || self.shards.is_some() => {}
+            (Some(_), Some(_)) => {
+                return Err("Both cores and shards are set; remove one of the two settings.".to_owned());
+            }
+            settings => (self.cores, self.shards) = settings,
+        }
         fill(&mut self.metadata_cores, take("metadata-cores"));
         fill(&mut self.memory, take("memory"));
         fill(&mut self.journal, take("journal"));

@@ -84,10 +84,32 @@ impl CorePlan {
         if spare.is_empty() { topology.inherited.clone() } else { Vec::from_iter(spare) }
     }
 
-    /// Returns a CPU on which several shards run, if there is one.
-    pub fn repeated_cpu(&self) -> Option<usize> {
+    /// Returns a warning with its remedy if several shards run on one CPU.
+    pub fn describe_shared_cpus(&self) -> Option<String> {
         let mut seen = BTreeSet::new();
-        self.shards.iter().copied().find(|cpu| !seen.insert(*cpu))
+        let shared = Vec::from_iter(BTreeSet::from_iter(self.shards.iter().copied().filter(|cpu| !seen.insert(*cpu))));
+        (!shared.is_empty())
+            .then(|| format!("several shards share {}, which is slower; list each CPU once in --cores", Cpus(&shared)))
+    }
+
+    /// Returns a phrase such as `1 of 2 CPUs unused`, unless the plan uses all inherited CPUs. The SMT sibling of the
+    /// metadata thread is idle on purpose, and does not count.
+    pub fn describe_unused_cpus(&self, topology: &Topology) -> Option<String> {
+        let is_used = |cpu: &&usize| {
+            self.shards.contains(cpu)
+                || **cpu == self.metadata
+                || !self.metadata_shares_core() && topology.permitted.get(cpu) == topology.permitted.get(&self.metadata)
+        };
+        let unused = topology.inherited.iter().filter(|cpu| !is_used(cpu)).count();
+        (unused > 0 && !self.shards.is_empty()).then(|| format!("{unused} of {} CPUs unused", topology.inherited.len()))
+    }
+
+    /// Returns the broker flags that select this plan.
+    pub fn flags(&self) -> String {
+        match self.shards.is_empty() {
+            true => format!("--metadata-cores {}", self.metadata),
+            false => format!("--cores {} --metadata-cores {}", CoreList(&self.shards), self.metadata),
+        }
     }
 
     /// Returns true if the metadata thread shares its CPU core with a thread that serves partitions.
@@ -104,12 +126,23 @@ impl CorePlan {
 
 impl fmt::Display for CorePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shards = CoreList(&self.shards);
-        match self.metadata_shares_core() {
-            _ if self.shards.is_empty() => write!(f, "no shards, metadata on core {}", self.metadata),
-            true => write!(f, "shards on cores {shards}, metadata on core {} (shared with a shard)", self.metadata),
-            false => write!(f, "shards on cores {shards}, metadata on core {}", self.metadata),
+        let cpus = Vec::from_iter(BTreeSet::from_iter(self.shards.iter().copied()));
+        match self.shards.len() {
+            0 => f.write_str("no shards")?,
+            1 => write!(f, "1 shard on {}", Cpus(&cpus))?,
+            shards => write!(f, "{shards} shards on {}", Cpus(&cpus))?,
         }
+        let shared = if self.metadata_shares_core() { " (shared with a shard)" } else { "" };
+        write!(f, ", metadata on CPU {}{shared}", self.metadata)
+    }
+}
+
+/// Displays `CPU 3` or `CPUs 0-3,6`.
+pub struct Cpus<'a>(pub &'a [usize]);
+
+impl fmt::Display for Cpus<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "CPU{} {}", if self.0.len() == 1 { "" } else { "s" }, CoreList(self.0))
     }
 }
 
@@ -141,7 +174,7 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let number = |text: &str| {
             let number = text.trim().parse::<usize>().ok().filter(|core| *core < MAX_CORES);
-            number.ok_or_else(|| format!("\"{part}\" is not a core number or range; expected a list such as 0-3,6"))
+            number.ok_or_else(|| format!("\"{part}\" is not a CPU number or range; expected a list such as 0-3,6"))
         };
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
@@ -186,10 +219,10 @@ mod tests {
             let machine = Topology { inherited: (0..cpus).collect(), permitted };
             CorePlan::new(&machine, None, metadata).expect("the plan is valid").to_string()
         };
-        assert_eq!(plan(16, |cpu| cpu & !1, None), "shards on cores 0-13, metadata on core 15");
-        assert_eq!(plan(16, |cpu| cpu % 8, None), "shards on cores 0-6,8-14, metadata on core 15");
-        assert_eq!(plan(16, |cpu| cpu % 8, Some(&[0])), "shards on cores 1-7,9-15, metadata on core 0");
-        assert_eq!(plan(14, |cpu| cpu & !1, None), "shards on cores 0-12, metadata on core 13");
+        assert_eq!(plan(16, |cpu| cpu & !1, None), "14 shards on CPUs 0-13, metadata on CPU 15");
+        assert_eq!(plan(16, |cpu| cpu % 8, None), "14 shards on CPUs 0-6,8-14, metadata on CPU 15");
+        assert_eq!(plan(16, |cpu| cpu % 8, Some(&[0])), "14 shards on CPUs 1-7,9-15, metadata on CPU 0");
+        assert_eq!(plan(14, |cpu| cpu & !1, None), "13 shards on CPUs 0-12, metadata on CPU 13");
     }
 
     #[test]
@@ -220,7 +253,7 @@ mod tests {
         assert_eq!(plan(&[0, 1]), CorePlan { shards: vec![0, 1], metadata: 1 });
         assert!(plan(&[0, 1]).metadata_shares_core());
         assert_eq!(plan(&[7]).all(), [7, 7]);
-        assert_eq!(plan(&[0, 1, 2, 3]).to_string(), "shards on cores 0-2, metadata on core 3");
+        assert_eq!(plan(&[0, 1, 2, 3]).to_string(), "3 shards on CPUs 0-2, metadata on CPU 3");
     }
 
     #[test]

@@ -10,12 +10,11 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use clap::Parser;
-use corelog::cli::{self, Cli, Command, with_period};
+use corelog::cli::{self, Command, with_period};
 use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
-use corelog::host::{self, Host, checks, cpus};
+use corelog::host::{self, Host, checks, cpus, locks};
 use corelog::http::server::HttpPort;
 use corelog::remote_store::RemoteStore;
 use corelog::run_files::RunFiles;
@@ -34,7 +33,7 @@ use engine::io::linux::{self, CoreSpec, Hangups, IoBackend, IoOptions, StartErro
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io};
 use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
-use engine::metadata::brokers::CLUSTER_LISTENER;
+use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 
@@ -48,7 +47,7 @@ fn main() -> ExitCode {
     if cli::complete() {
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::parse();
+    let cli = cli::parse(std::env::args_os().collect());
     let flags = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
@@ -74,7 +73,7 @@ fn serve(flags: Serve) -> Result<(), String> {
     }
     let files = if flags.check_config { RunFiles::default() } else { RunFiles::create(&settings)? };
     let host = Host::current();
-    let plan = place_threads(&host, &settings)?;
+    let (plan, placement) = place_threads(&host, &settings)?;
     let config = broker_config(&host, &settings, &plan, log_levels)?;
     checks::log_problems(&host, &settings, &plan);
     if flags.check_config {
@@ -86,12 +85,19 @@ fn serve(flags: Serve) -> Result<(), String> {
         tracing::info!(target: logging::NOTICE_TARGET, "the configuration is valid");
         return Ok(());
     }
+    settings.data_dirs.iter().try_for_each(|dir| locks::wait_until_unlocked(&host, dir))?;
     supervisor::reload_on_hangup(hangups, flags, config.clone())
         .map_err(|error| format!("Cannot start the thread that handles SIGHUP: {error}."))?;
-    run(&settings, config, plan, files)
+    run(&settings, config, plan, placement, files)
 }
 
-fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan, files: RunFiles) -> Result<(), String> {
+fn run(
+    settings: &Settings,
+    config: Arc<BrokerConfig>,
+    plan: CorePlan,
+    placement: String,
+    files: RunFiles,
+) -> Result<(), String> {
     let notifier = Notifier::start(&config)
         .map_err(|error| format!("Cannot notify the service manager through NOTIFY_SOCKET: {error}."))?;
     allocator::tune_for_limit(config.node.memory_bytes);
@@ -101,7 +107,6 @@ fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan, files: Ru
         sampler::start(config.clone()).map_err(|error| format!("Cannot start the history thread: {error}."))?;
     }
     let mailboxes = Mutex::new(mailboxes.into_iter().map(Some).collect());
-    let placement = if settings.pins_threads() { plan.to_string() } else { "threads on any CPU".to_owned() };
     let node = Arc::new(Node { config, placement, notifier, http, files, mailboxes });
     let options = IoOptions { backend: settings.io, direct_io: settings.direct_io, on_fallback };
     let started = node.clone();
@@ -124,25 +129,30 @@ fn cannot_start(error: StartError) -> String {
     }
 }
 
-/// Chooses and logs the CPUs of all threads, and moves the helper threads to theirs.
-fn place_threads(host: &Host, settings: &Settings) -> Result<CorePlan, String> {
+/// Chooses and logs the CPUs of all threads, and moves the helper threads to theirs. Also returns a description.
+fn place_threads(host: &Host, settings: &Settings) -> Result<(CorePlan, String), String> {
     let topology = cpus::topology(host);
     let (plan, limit) = cpus::core_plan(host, &topology, settings)?;
     if let Some(message) = limit {
         tracing::warn!("{message}");
     }
     if !settings.pins_threads() {
-        return Ok(plan);
+        let shards =
+            if plan.shards.len() == 1 { "1 shard".to_owned() } else { format!("{} shards", plan.shards.len()) };
+        return Ok((plan, format!("{shards} on any CPU")));
     }
-    if let Some(cpu) = plan.repeated_cpu() {
-        tracing::warn!("--cores lists CPU {cpu} more than once; several threads share that CPU, which is slower");
+    plan.describe_shared_cpus().iter().for_each(|message| tracing::warn!("{message}"));
+    let unused = plan.describe_unused_cpus(&topology);
+    if let Some(&[cpu @ (2..)]) = settings.cores.as_deref().filter(|_| unused.is_some()) {
+        tracing::warn!("--cores {cpu} runs one shard, on CPU {cpu}; for {cpu} shards, use --shards {cpu}");
     }
     let helpers = plan.helper_cpus(&topology);
     linux::set_helper_cpus(&helpers);
     let threads = core_specs(&plan, settings).into_iter().zip(plan.all());
     let threads: Vec<String> = threads.map(|(spec, cpu)| format!("{}={cpu}", spec.name)).collect();
     tracing::info!("CPU of each thread: {} helpers={}", threads.join(" "), CoreList(&helpers));
-    Ok(plan)
+    let placement = unused.map_or(plan.to_string(), |unused| format!("{plan}, {unused}"));
+    Ok((plan, placement))
 }
 
 fn broker_config(
@@ -295,9 +305,14 @@ impl Node {
         }
         let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
             let listeners = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| {
-                match listener.config.name() {
-                    "PLAINTEXT" => address.to_string(),
-                    name => format!("{address} ({name})"),
+                let own = &listener.config.advertised;
+                let advertised =
+                    Endpoint { port: if own.port == 0 { address.port() } else { own.port }, ..own.clone() }.address();
+                let name = Some(listener.config.name().to_owned()).filter(|name| name != "PLAINTEXT");
+                let advertised = (advertised != address.to_string()).then(|| format!("advertised as {advertised}"));
+                match Vec::from_iter(name.into_iter().chain(advertised)).join(", ") {
+                    details if details.is_empty() => address.to_string(),
+                    details => format!("{address} ({details})"),
                 }
             });
             let listeners = listeners.collect::<Vec<_>>().join(" and ");

@@ -1,4 +1,4 @@
-//! Creates and deletes topics.
+//! Creates and deletes topics, and asks for the free disk space.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,11 @@ use anyhow::{Context, Result};
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
+use wire::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 
 use super::Client;
-use super::error::{check_with_message, code_of};
+use super::connection::Connection;
+use super::error::{check, check_with_message, code_of};
 
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 
@@ -73,4 +75,14 @@ impl CreatedTopic {
         });
         deleted.await
     }
+}
+
+/// Returns the free bytes of the broker's fullest log directory (KIP-827), or `None` if the broker does not report them.
+pub async fn min_free_bytes(connection: &mut Connection) -> Result<Option<u64>> {
+    let request = DescribeLogDirsRequest { topics: Some(Vec::new()) };
+    let free = connection.call(&request, |response| {
+        check(response.error_code)?;
+        Ok(response.results.iter().filter_map(|dir| u64::try_from(dir.usable_bytes).ok()).min())
+    });
+    free.await
 }

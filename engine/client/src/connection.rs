@@ -162,7 +162,7 @@ impl Connection {
     }
 
     /// Sends a request in the highest common version, and passes the response to `read`.
-    pub(crate) async fn call<'q, R: Request<'q>, T>(
+    pub async fn call<'q, R: Request<'q>, T>(
         &mut self,
         request: &R,
         read: impl FnOnce(R::Response<'_>) -> Result<T>,

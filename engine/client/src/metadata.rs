@@ -89,9 +89,13 @@ pub async fn discover(client: &Client) -> Result<Vec<Broker>> {
     }
     let metadata = result.map_err(|error| match error.downcast_ref::<io::Error>().map(io::Error::kind) {
         Some(io::ErrorKind::ConnectionRefused) => anyhow!("{error:#}; start a broker, or give its address with -b"),
-        Some(_) => {
-            anyhow!("{error:#}; check the address, and the listener's TLS (--tls-ca) and SASL (--user) settings")
+        Some(_) if format!("{error:#}").contains("CertificateRequired") => {
+            anyhow!("{error:#}; the listener needs a client certificate: pass --command-config or --tls-cert")
         }
+        Some(_) => anyhow!(
+            "{error:#}; check the address, and the listener's TLS and SASL settings (--command-config, or --tls-ca, \
+             --tls-cert and --user)"
+        ),
         None => error,
     })?;
     ensure!(!metadata.brokers.is_empty(), "the cluster has no active broker");

@@ -18,6 +18,8 @@ pub struct Credentials {
     pub user: String,
     /// With SCRAM, the password itself is never sent.
     pub password: String,
+    /// True if `user` is the id of a delegation token (KIP-48).
+    pub is_token: bool,
 }
 
 impl Credentials {
@@ -42,7 +44,7 @@ impl Credentials {
 
     async fn log_in_with_scram(&self, io: &Io, connection: &mut Connection, mechanism: ScramMechanism) -> Result<()> {
         let nonce = format!("{:016x}{:016x}", io.random_u64(), io.random_u64());
-        let login = Login::new(mechanism, &self.user, false, &nonce);
+        let login = Login::new(mechanism, &self.user, self.is_token, &nonce);
         let challenge = exchange(connection, login.first()).await?;
         let (last, verifier) =
             login.last(&challenge, &self.password).context("the broker's SCRAM challenge is invalid")?;

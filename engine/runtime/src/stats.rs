@@ -9,7 +9,7 @@ pub mod groups;
 pub mod limits;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -487,16 +487,76 @@ pub struct DirSpace {
     pub free: u64,
 }
 
+/// Metrics of one core's writes to one filesystem. A *durable write* is one for which producers wait.
+#[derive(Debug, Default)]
+pub struct DiskStats {
+    /// The first directory on the filesystem that the core uses.
+    pub dir: PathBuf,
+    /// Bytes of all writes of records, including those in the background.
+    pub written_bytes: Counter,
+    /// The number of durable writes.
+    pub durable_writes: Counter,
+    /// Bytes of the durable writes.
+    pub durable_bytes: Counter,
+    /// The sum of the durations of the durable writes, in nanoseconds.
+    pub durable_ns: Counter,
+    /// The time that the same writes would take on an idle device, judged by its fastest writes, in nanoseconds.
+    pub unloaded_ns: Counter,
+    /// The time in which at least one durable write was in flight, in nanoseconds.
+    pub busy_ns: Counter,
+}
+
+/// The reason why a data directory rejects records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FullReason {
+    /// Its filesystem has no free space.
+    Disk,
+    /// The broker has reached `--max-disk`, and has no records left to delete.
+    MaxDisk,
+}
+
 /// Metrics of the broker's directories.
 #[derive(Debug, Default)]
 pub struct DirStats {
     /// The data or journal directory that holds this core's journal. Unset on a core without a shard.
     pub journal: OnceLock<PathBuf>,
+    /// On shard 0, 1 while `--max-disk` pauses the copying of a new replica to this broker.
+    pub is_copy_paused: Gauge,
+    /// On shard 0, the data directories that reject records, by index, with the reason.
+    full: Mutex<BTreeMap<usize, FullReason>>,
     /// By the index of the data directory. Shard 0 measures the space for the whole node.
     spaces: Mutex<BTreeMap<usize, Option<DirSpace>>>,
+    /// By the id of the filesystem.
+    disks: Mutex<BTreeMap<u64, Arc<DiskStats>>>,
 }
 
 impl DirStats {
+    /// Stores the data directories that reject records, by index.
+    pub fn set_full(&self, dirs: BTreeMap<usize, FullReason>) {
+        *self.full.lock().expect("the directory metrics lock is not poisoned") = dirs;
+    }
+
+    /// Returns the directories of the latest [`DirStats::set_full`].
+    pub fn full(&self) -> BTreeMap<usize, FullReason> {
+        self.full.lock().expect("the directory metrics lock is not poisoned").clone()
+    }
+
+    /// Returns the metrics of `filesystem`, which holds `dir`. Creates them if necessary.
+    pub fn disk(&self, filesystem: u64, dir: &Path) -> Arc<DiskStats> {
+        let new = || Arc::new(DiskStats { dir: dir.to_owned(), ..DiskStats::default() });
+        self.disks
+            .lock()
+            .expect("the directory metrics lock is not poisoned")
+            .entry(filesystem)
+            .or_insert_with(new)
+            .clone()
+    }
+
+    /// Returns the metrics of each filesystem that the core writes to, by its id.
+    pub fn disks(&self) -> BTreeMap<u64, Arc<DiskStats>> {
+        self.disks.lock().expect("the directory metrics lock is not poisoned").clone()
+    }
+
     /// Stores the latest measurement of a data directory, which is `None` if it failed.
     #[inline]
     pub fn set_space(&self, data_dir: usize, space: Option<DirSpace>) {
@@ -542,6 +602,10 @@ pub struct CoreStats {
     /// - Produce requests are rejected because the disk is full or has failed.
     /// - The node is only a controller and has no contact with an active controller.
     pub is_unready: Gauge,
+    /// 1 while the core rejects all produce requests, because its disks are full or have failed.
+    pub rejects_writes: Gauge,
+    /// 1 once the core has stopped acknowledging records after an I/O error.
+    pub has_disk_failure: Gauge,
     /// The number of partitions that the core owns.
     pub partitions: Gauge,
     /// Traffic counters, indexed by API key.
@@ -595,6 +659,8 @@ impl Default for CoreStats {
             decompressed_bytes: Counter::default(),
             dirs: DirStats::default(),
             is_unready: Gauge::default(),
+            rejects_writes: Gauge::default(),
+            has_disk_failure: Gauge::default(),
             partitions: Gauge::default(),
             apis: std::array::from_fn(|_| ApiStats::default()),
             stages: Stages::default(),

@@ -19,7 +19,7 @@ use crate::quorum::storage::metadata_log::{MetadataLog, MetadataLogError};
 use crate::version::{FORMAT, OtherFormat};
 
 /// Name of the lock file in each data directory and in the journal directory.
-pub(super) const NAME: &str = "@lock";
+pub const NAME: &str = "@lock";
 /// Magic number of the identity block. It, the CRC and the format number have the same position in every format,
 /// because any build would take a block with another magic number for corrupt, and overwrite it.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");

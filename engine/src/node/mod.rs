@@ -36,6 +36,7 @@ mod vote;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, Origin, WeakCore};
+pub use self::identity::NAME as LOCK_FILE;
 pub use self::journal_dir::JournalLocation;
 pub use crate::quorum::cluster_id::ChosenClusterId;
 pub use crate::shard::storage::journal_bypass::BypassPolicy;

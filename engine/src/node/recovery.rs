@@ -161,7 +161,8 @@ impl Core {
         let mut devices = BTreeMap::new();
         let mut device_of = async |dir: &Path| {
             let filesystem = io.disk_space(dir).await.map_or(0, |space| space.id);
-            let open = || start.devices.open(filesystem, config.journal_bypass.min_load_percent());
+            let stats = io.stats().dirs.disk(filesystem, dir);
+            let open = || start.devices.open(filesystem, config.journal_bypass.min_load_percent(), stats);
             devices.entry(filesystem).or_insert_with(open).clone()
         };
         let mut data_dirs = Vec::new();

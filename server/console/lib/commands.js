@@ -67,6 +67,9 @@ export function consume(topic, query, { follow, newestCount }) {
     key: query.key,
     grep: query.contains && escapeRegex(query.contains),
     in: query.contains && query.in !== 'all' && query.in,
+    'ignore-case': query.ignore_case,
+    where: query.field,
+    header: query.header,
     json: true,
   });
 }

@@ -32,7 +32,7 @@ function bounded(records, maxRows) {
   return records.slice(0, maxRows).filter((record, index) => (size += recordSize(record)) <= MAX_ROW_BYTES || !index);
 }
 
-export const isSearch = (query) => Boolean(query.contains || query.key);
+export const isSearch = (query) => Boolean(query.contains || query.key || query.field || query.header);
 
 /** Follows `next_cursor` until enough records have arrived. */
 async function scan(topic, query, cursor, signal, update) {

@@ -1,6 +1,6 @@
 import { TimeChart } from '../components/chart.js';
 import { ActionButton } from '../components/dialog.js';
-import { GroupState } from '../components/health.js';
+import { GroupState, isBehind, useProblems, Verdict } from '../components/health.js';
 import { Badge, Card, PageHeader, Segments, Stat, Stats } from '../components/layout.js';
 import { Loaded, Warnings } from '../components/states.js';
 import { numberColumn, ResourceTable, textColumn } from '../components/table.js';
@@ -118,6 +118,7 @@ export function GroupPage({ name }) {
   const offsets = usePagedResource(!isRefused && path`/groups/${name}/offsets`);
   const members = usePagedResource(!isRefused && path`/groups/${name}/members`);
   const group = resource.data;
+  const problems = useProblems(group && isBehind(group), { group: name });
   return html`
     <${PageHeader} title=${name} parent=${['Groups', '#/groups']}
       status=${group && html`<${GroupState} group=${group} />`}>
@@ -126,6 +127,8 @@ export function GroupPage({ name }) {
         <${ActionButton} dialog=${ResetOffsetsDialog} props=${{ group }}>Reset offsets<//>
         <${ActionButton} kind="danger" dialog=${DeleteGroupDialog} props=${{ group }}>Delete<//>`}
     <//>
+    ${problems && html`
+      <${Verdict} tone="warning" summary=${problems.findings[0].summary} href=${links.explain('group', name)} />`}
     <${Warnings} warnings=${group?.error ? [group.error] : []} />
     <${Loaded} resource=${resource}>${() => html`<${Totals} group=${group} />`}<//>
     ${!isRefused && html`

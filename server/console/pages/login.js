@@ -40,6 +40,16 @@ function LoginForm({ methods }) {
     </form>`;
 }
 
+const CertificateSteps = () => html`
+  <ol class="steps">
+    <li>Create a client certificate where the cluster's CA is: <code>corelog cert DIR --client NAME</code></li>
+    <li>
+      Import <code>DIR/client-NAME.p12</code> in the browser's settings, under "Your certificates". Its password
+      is <code>corelog</code>.
+    </li>
+    <li>Restart the browser, open this page again, and choose the certificate.</li>
+  </ol>`;
+
 export function LoginPage({ identity: { principal, reason, methods, accepts_secrets } }) {
   useLayoutEffect(() => {
     document.title = 'Log in · Corelog';
@@ -54,6 +64,7 @@ export function LoginPage({ identity: { principal, reason, methods, accepts_secr
           <p class="muted"><${Message} value=${reason ?? 'Use the credentials of a Kafka client.'} /></p>
           <${LoginForm} methods=${offered} />` : html`
           <${Notice} tone="warning"><${Message} value=${reason ?? refusal} /><//>
+          ${methods.includes('certificate') && html`<${CertificateSteps} />`}
           <button type="button" class="button" onClick=${loadSession}>Try again</button>`}
         ${principal !== null && html`<a href="#/">Continue as <${Message} value=${principal} /></a>`}
       </div>

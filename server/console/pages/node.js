@@ -10,9 +10,10 @@ import { ThroughputCard } from '../components/traffic.js';
 import { DecommissionDialog, DrainDialog, UndrainDialog } from '../dialogs/operations.js';
 import { path } from '../lib/api.js';
 import * as format from '../lib/format.js';
-import { FAST_MS, useResource } from '../lib/resource.js';
+import { FAST_MS, RARE_MS, useResource } from '../lib/resource.js';
 import { links } from '../lib/router.js';
 import { classes, html, useState } from '../lib/ui.js';
+import { Settings } from './topic.js';
 
 /** With more cores, the page starts with the grid. */
 const MAX_TABLE_CORES = 12;
@@ -95,7 +96,7 @@ const Totals = ({ node: { leaders, replicas, usage } }) => html`
       <${Stat} label="Connections" value=${format.number(usage.connections)}
         detail=${`${format.rate(usage.rates.requests_per_s)} requests/s`} />
       <${Stat} label="Busiest core" value=${format.percent(usage.max_busy_share)}
-        detail=${format.count(usage.cores.length, 'core')} />`}
+        detail=${`Of ${format.count(usage.cores.filter((it) => it.is_shard).length, 'shard')} and metadata`} />`}
   <//>`;
 
 function UnknownLoad({ node, cluster }) {
@@ -126,6 +127,14 @@ const Details = ({ node: { roles, address, rack, usage } }) => html`
     ]} />
   <//>`;
 
+/** These configs are shown even if they have their default. */
+const MAIN_CONFIGS = ['default.replication.factor', 'log.retention.hours', 'min.insync.replicas', 'num.partitions'];
+
+function BrokerSettings({ id }) {
+  const configs = useResource(path`/nodes/${id}/configs`, { query: { limit: 500 }, everyMs: RARE_MS });
+  return html`<${Settings} configs=${configs} isOwn=${(it) => it.source !== 'default'} mainNames=${MAIN_CONFIGS} />`;
+}
+
 const Sections = ({ node, node: { id, usage }, cluster }) => html`
   <div class="stack">
     <${Totals} node=${node} />
@@ -135,7 +144,8 @@ const Sections = ({ node, node: { id, usage }, cluster }) => html`
         <${ThroughputCard} cluster=${cluster} node=${String(id)} />
         <${Stages} stages=${usage.stages} />
       </div>
-      <${Directories} id=${id} dirs=${usage.dirs} />` : html`<${UnknownLoad} node=${node} cluster=${cluster} />`}
+      <${Directories} id=${id} dirs=${usage.dirs} />
+      <${BrokerSettings} id=${String(id)} />` : html`<${UnknownLoad} node=${node} cluster=${cluster} />`}
     <${Details} node=${node} />
   </div>`;
 

@@ -1,6 +1,6 @@
 import { Command } from '../components/command.js';
 import { ActionButton } from '../components/dialog.js';
-import { DiskUse, GroupState, Lag, NodeState, usedShare } from '../components/health.js';
+import { DiskUse, GroupState, isBehind, Lag, NodeState, usedShare, useProblems, Verdict } from '../components/health.js';
 import { Icon } from '../components/icon.js';
 import { Card, PageHeader, Segments, Stat, Stats } from '../components/layout.js';
 import { OperationsCard } from '../components/operations.js';
@@ -24,12 +24,13 @@ const latenciesOf = (overview) => mergeLatencies(usagesOf(overview).map((usage) 
 /** The warnings of the overview appear once, at the top of the page. */
 const withoutWarnings = (cluster) => ({ ...cluster, data: cluster.data && { ...cluster.data, warnings: [] } });
 
-const Health = ({ overview: { healthy, summary } }) => html`
-  <div class=${`health ${healthy ? 'ok' : 'danger'}`} role="status">
-    <${Icon} name=${healthy ? 'ok' : 'warning'} />
-    <p><${Message} value=${summary} /></p>
-    ${!healthy && html`<a class="button" href=${links.explain()}>Explain</a>`}
-  </div>`;
+/** The overview has the verdict on the nodes and partitions. Groups are examined only while one is behind. */
+function Health({ overview: { healthy, summary } }) {
+  const lag = useResource(healthy && '/lag', { query: { order: 'age', limit: 1 }, everyMs: SLOW_MS });
+  const problems = useProblems(lag.data?.items.some(isBehind));
+  const tone = !healthy ? 'danger' : problems ? 'warning' : 'ok';
+  return html`<${Verdict} tone=${tone} summary=${problems?.summary ?? summary} href=${links.explain()} />`;
+}
 
 function Totals({ overview }) {
   const usages = usagesOf(overview);

@@ -14,7 +14,14 @@ import { TopicTabs } from './topic.js';
 
 const SCOPES = [
   ['all', 'All fields'], ['key', 'Key'], ['value', 'Value'], ['header', 'Headers'], ['exact', 'Exact key'],
+  ['field', 'JSON field'], ['named', 'Named header'],
 ];
+/** The scopes whose text is a parameter of its own, with the placeholder for that text. */
+const CONDITIONS = {
+  exact: ['key', 'The whole key'],
+  field: ['field', 'PATH=TEXT, such as user.id=42'],
+  named: ['header', 'NAME=VALUE, or only NAME'],
+};
 const STARTS = [['newest', 'Newest'], ['earliest', 'Earliest'], ['time', 'Time'], ['offset', 'Offset']];
 const POSITION_INPUTS = { time: { ...TIME_INPUT, label: 'Time' }, offset: { ...OFFSET_INPUT, label: 'Offset' } };
 const ACTIVE_STATUSES = ['reading', 'connecting', 'live'];
@@ -22,12 +29,16 @@ const ACTIVE_STATUSES = ['reading', 'connecting', 'live'];
 /** A search among only the newest records would miss most matches, so it starts at the earliest offset instead. */
 const startOf = ({ text, start }) => (text && start === 'newest' ? 'earliest' : start);
 
+/** A search matches in either case, unless its text has a capital letter. */
+const hasCapitals = (text) => text !== text.toLowerCase();
+
 function queryOf(values) {
   const { text, scope, position, partitions } = values;
   const start = startOf(values);
+  const condition = CONDITIONS[scope]?.[0];
   return {
     ...(start === 'newest' ? { newest: true } : { from: start === 'earliest' ? start : positionText(position) }),
-    ...(text && (scope === 'exact' ? { key: text } : { contains: text, in: scope })),
+    ...(text && (condition ? { [condition]: text } : { contains: text, in: scope, ignore_case: !hasCapitals(text) })),
     partitions: partitions.replaceAll(' ', ''),
   };
 }
@@ -70,7 +81,10 @@ function NoRecords({ view: { query, isTail }, reader: { status, error }, onRetry
   if (status === 'stopped') return html`<${Empty} title="Stopped before a record was found" />`;
   if (isTail) return html`<${Empty} title="Waiting for records">New records appear here as they are committed.<//>`;
   if (status === 'reading') return html`<${Loading} />`;
-  if (isSearch(query)) return html`<${Empty} icon="search" title="No record matches">The search is case-sensitive.<//>`;
+  if (isSearch(query)) {
+    const rule = query.contains ? 'Text with a capital letter must match in case.' : 'The whole text must match.';
+    return html`<${Empty} icon="search" title="No record matches">${!query.ignore_case && rule}<//>`;
+  }
   return html`<${Empty} icon="topics" title="No records">There are no committed records in this range.<//>`;
 }
 
@@ -133,7 +147,8 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
     <//>
     <${TopicTabs} name=${name} current="Records" />
     <form class="record-filter" role="search" onSubmit=${onSubmit}>
-      <${Input} label="Search for" type="search" placeholder="Text in a key, value or header" aria-keyshortcuts="/"
+      <${Input} label="Search for" type="search" aria-keyshortcuts="/"
+        placeholder=${CONDITIONS[values.scope]?.[1] ?? 'Text in a key, value or header'}
         maxlength=${values.scope === 'exact' ? 4_096 : 256} ...${field('text')} />
       <${Select} label="In" options=${SCOPES} ...${field('scope')} />
       <${Select} label="Start at" options=${values.text ? STARTS.slice(1) : STARTS} value=${startOf(values)}

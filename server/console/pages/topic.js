@@ -1,6 +1,6 @@
 import { ActionButton } from '../components/dialog.js';
 import { Checkbox } from '../components/form.js';
-import { PartitionState, TopicState } from '../components/health.js';
+import { GroupState, Lag, PartitionState, TopicState } from '../components/health.js';
 import { BarWithValue, Card, PageHeader, Stat, Stats } from '../components/layout.js';
 import { OperationsCard } from '../components/operations.js';
 import { Loaded } from '../components/states.js';
@@ -16,6 +16,7 @@ import { classes, html, useState } from '../lib/ui.js';
 
 /** These configs are shown even if they have their default. */
 const MAIN_CONFIGS = ['cleanup.policy', 'min.insync.replicas', 'retention.bytes', 'retention.ms'];
+const MAX_GROUPS = 10;
 
 export const TopicTabs = ({ name, current }) => html`
   <nav class="tabs" aria-label="Topic">
@@ -23,11 +24,13 @@ export const TopicTabs = ({ name, current }) => html`
       html`<a href=${href} aria-current=${label === current ? 'page' : null}>${label}</a>`)}
   </nav>`;
 
-const Totals = ({ topic: { partitions, replicas, nodes, local_bytes, remote_bytes, skew } }) => html`
+const Totals = ({ topic: { partitions, replicas, nodes, local_bytes, remote_bytes, skew, usage } }) => html`
   <${Stats}>
     <${Stat} label="Partitions" value=${format.number(partitions)}
-      detail=${`On ${format.count(nodes.length, 'node')}`} />
-    <${Stat} label="Replicas" value=${replicas} detail="Per partition" />
+      detail=${`${format.count(replicas, 'replica')} each, on ${format.count(nodes.length, 'node')}`} />
+    <${Stat} label="Produced" value=${format.byteRate(usage?.bytes_in_per_s)}
+      detail=${usage && `${format.rate(usage.records_in_per_s)} records/s`} />
+    <${Stat} label="Consumed" value=${format.byteRate(usage?.bytes_out_per_s)} detail="By all consumers" />
     <${Stat} label="Local size" value=${format.bytes(local_bytes)} detail="Leaders only" />
     <${Stat} label="Remote size" value=${format.bytes(remote_bytes)} detail="In tiered storage" />
     <${Stat} label="Skew" value=${skew ? `${skew.ratio.toFixed(2)}×` : format.UNKNOWN}
@@ -63,9 +66,28 @@ function partitionColumns(name, topic) {
   ];
 }
 
-function Settings({ configs }) {
+const GROUP_COLUMNS = [
+  textColumn('Group', '45%', (it) => html`<${Name} value=${it.name} href=${links.group(it.name)} />`),
+  column('State', (it) => html`<${GroupState} group=${it} />`),
+  numberColumn('Members', (it) => format.number(it.members)),
+  numberColumn('Lag', (it) => html`<${Lag} group=${it} />`),
+  numberColumn('Age', (it) => format.duration(it.age_ms)),
+];
+
+function Groups({ name }) {
+  const groups = useResource(path`/topics/${name}/groups`, { query: { limit: MAX_GROUPS }, everyMs: SLOW_MS });
+  const hint = groups.data?.items.length === MAX_GROUPS ? `The ${MAX_GROUPS} with the highest lag` : 'With their lag here';
+  return html`
+    <${Card} title="Groups" hint=${hint}>
+      <${ResourceTable} label="Groups" resource=${groups} empty="No group reads this topic" rowKey=${(it) => it.name}
+        columns=${GROUP_COLUMNS} />
+    <//>`;
+}
+
+/** The configs of a topic or a broker. `isOwn` selects those that are set on it. */
+export function Settings({ configs, isOwn, mainNames }) {
   const [showsAll, setShowsAll] = useState(false);
-  const items = configs.data?.items.filter((it) => showsAll || it.source === 'topic' || MAIN_CONFIGS.includes(it.name));
+  const items = configs.data?.items.filter((it) => showsAll || isOwn(it) || mainNames.includes(it.name));
   const value = (it) => (it.value === null
     ? html`<${Muted}>${it.is_sensitive ? 'Hidden' : 'None'}<//>`
     : html`<${ConfigValue} ...${it} />`);
@@ -77,7 +99,7 @@ function Settings({ configs }) {
           textColumn('Config', '48%', (it) => html`<${Name} value=${it.name} />`),
           textColumn('Value', '38%', value),
           column('Source', (it) => html`
-            <span class=${it.source === 'topic' ? 'tag info' : 'muted'}>${it.source}</span>`),
+            <span class=${isOwn(it) ? 'tag info' : 'muted'}>${it.source}</span>`),
         ]} />
     <//>`;
 }
@@ -114,12 +136,13 @@ export function TopicPage({ name, cluster }) {
     <${Loaded} resource=${resource}>${() => html`<${Totals} topic=${topic} />`}<//>
     ${!isRefused && html`
       <${OperationsCard} cluster=${cluster} filter=${isOwn} />
+      <${Groups} name=${name} />
       <${Card} title="Partitions">
         <${ResourceTable} label="Partitions" resource=${partitions} empty="No partitions"
           rowKey=${(it) => it.partition} columns=${partitionColumns(name, topic)} />
       <//>
       <div class="columns uneven">
-        <${Settings} configs=${configs} />
+        <${Settings} configs=${configs} isOwn=${(it) => it.source === 'topic'} mainNames=${MAIN_CONFIGS} />
         ${topic && html`<${Placement} nodes=${topic.nodes} />`}
       </div>`}`;
 }

@@ -4,7 +4,6 @@
 //! config that is not known to be harmless.
 
 use std::io::{self, Write};
-use std::time::Duration;
 
 use corelog_broker::handlers::diagnostics::DiagnosticsRequest;
 use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
@@ -19,12 +18,11 @@ use super::clock::wall_clock_ms;
 use super::configs::{ConfigResource, ConfigSource};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::explain::command::Subject;
+use super::explain::facts::Thresholds;
 use super::routing::in_parallel;
 
 /// The directory in the archive that holds all files.
 const ROOT: &str = "corelog-bundle";
-/// The default of `corelog explain --commit-interval`.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(6);
 
 /// The collected files.
 pub(crate) struct Bundle {
@@ -67,7 +65,7 @@ impl AdminClient {
         let controller = || quorum.as_ref().map(drop).map_err(Clone::clone);
         let parts: [&(dyn Fn() -> File + Sync); 9] = [
             &|| json("status.json", self.cluster_status()),
-            &|| json("explain.json", self.explain(&Subject::Cluster, COMMIT_INTERVAL)),
+            &|| json("explain.json", self.explain(&Subject::Cluster, Thresholds::default())),
             &|| json("features.json", self.features()),
             &|| json("topics.json", self.topics()),
             &|| json("topic-configs.json", self.changed_topic_configs()),

@@ -12,6 +12,7 @@ use corelog_broker::handlers::api_versions::CORELOG_SOFTWARE_NAME;
 use corelog_broker::security::sasl::Mechanism;
 use corelog_broker::security::sasl::scram::Login;
 use corelog_broker::security::tls::describe_io_error;
+use credentials::client::{Credentials, Password};
 use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
@@ -23,7 +24,6 @@ use rustls::{ClientConnection, Stream};
 use serde::Serialize;
 
 use super::clock::now;
-use super::credentials::{Credentials, Password};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 
 /// The time limit of the TCP handshake with each address of a host.
@@ -269,11 +269,12 @@ impl Connection {
     }
 
     fn log_in(&mut self, password: &Password, deadline: Instant) -> AdminResult<()> {
-        let Password { mechanism, user, password, is_token } = password;
+        let Password { scram, user, password, is_token } = password;
+        let mechanism = scram.map_or(Mechanism::Plain, Mechanism::Scram);
         let handshake = SaslHandshakeRequest { mechanism: mechanism.name().into() };
         let frame = self.send(ApiKey::SaslHandshake, 1, &handshake, deadline)?;
         check_error(frame.decode::<SaslHandshakeResponse<'_>>()?.error_code, None)?;
-        let Mechanism::Scram(mechanism) = *mechanism else {
+        let Mechanism::Scram(mechanism) = mechanism else {
             return self.token(format!("\0{user}\0{password}").into(), deadline).map(drop);
         };
         let login = Login::new(mechanism, user, *is_token, &Uuid(random_bytes()?).to_string());

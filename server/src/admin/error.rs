@@ -1,12 +1,10 @@
 //! The errors of the admin client.
 
+pub(crate) use credentials::spelling::did_you_mean;
 use engine::protocol::{ApiKey, ErrorCode};
 use serde::{Serialize, Serializer};
 
 pub(crate) type AdminResult<T> = Result<T, AdminError>;
-
-/// The longest name for which a similar one is suggested.
-const MAX_TYPED_NAME_BYTES: usize = 256;
 
 /// The class of a failure. Each class corresponds to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -165,27 +163,15 @@ pub(crate) fn check_resource(api: ApiKey, name: &str, code: i16, message: Option
     check_error(code, message).map_err(|error| error.with_missing_acl(api, Some(name)))
 }
 
-/// Returns " Did you mean X?" for the candidate that is closest to a misspelled `name`, or an empty string.
-pub(crate) fn did_you_mean<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
-    // The distance takes time in proportion to the product of both lengths.
-    if name.len() > MAX_TYPED_NAME_BYTES {
-        return String::new();
-    }
-    let (wanted, max_distance) = (name.to_lowercase(), (name.len() / 3).clamp(1, 3));
-    let distances = candidates.into_iter().filter(|it| *it != name && it.len().abs_diff(name.len()) <= max_distance);
-    let closest = distances.map(|it| (strsim::osa_distance(&wanted, &it.to_lowercase()), it)).min();
-    closest
-        .filter(|(distance, _)| *distance <= max_distance)
-        .map_or(String::new(), |(_, it)| format!(" Did you mean {it}?"))
-}
-
 /// Returns the ACL operation that `api` needs, by Kafka's name and as an argument of `corelog acl`.
 fn required_operation(api: ApiKey) -> (&'static str, &'static str) {
     use ApiKey as A;
     match api {
         A::Produce => ("Write", "write"),
         A::InitProducerId => ("IdempotentWrite", "idempotent-write"),
-        A::Fetch | A::OffsetCommit | A::DescribeProducers | A::AlterShareGroupOffsets => ("Read", "read"),
+        A::Fetch | A::OffsetCommit | A::ConsumerGroupHeartbeat | A::DescribeProducers | A::AlterShareGroupOffsets => {
+            ("Read", "read")
+        }
         A::CreateTopics => ("Create", "create"),
         A::DeleteTopics | A::DeleteRecords | A::DeleteGroups | A::OffsetDelete => ("Delete", "delete"),
         A::DescribeConfigs | A::DescribeClientQuotas | A::ListConfigResources => {
@@ -274,11 +260,5 @@ mod tests {
         let error = error.with_missing_acl(ApiKey::Metadata, None);
         assert_eq!(error.kind, ErrorKind::Denied);
         assert!(error.message.contains("needs Delete on the topic orders"), "{error}");
-    }
-
-    #[test]
-    fn only_close_names_are_suggested() {
-        assert_eq!(did_you_mean("Odrers", ["payments", "orders"]), " Did you mean orders?");
-        assert_eq!(did_you_mean("users", ["payments", "orders"]), "");
     }
 }

@@ -114,7 +114,8 @@ pub(crate) struct GroupMember {
     pub assignment: BTreeMap<String, Vec<i32>>,
 }
 
-/// A group's position in one partition. Only Corelog reports `start`, `stable_end`, `age_ms` and `retention_ratio`.
+/// A group's position in one partition. Only Corelog reports `start`, `stable_end`, `age_ms`, `idle_ms` and
+/// `retention_ratio`.
 #[derive(Debug, Clone, Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupPartition {
@@ -137,6 +138,8 @@ pub(crate) struct GroupPartition {
     pub stable_end: Option<i64>,
     /// The time since the first unconsumed record was appended; 0 if there is none.
     pub age_ms: Option<u64>,
+    /// The time since the group last committed here or changed its members.
+    pub idle_ms: Option<u64>,
     /// True if the error of `age_ms` may exceed both two seconds and 5 %.
     pub is_age_estimate: bool,
     /// How near the first unconsumed record is to deletion. At 1, it is past a retention limit.

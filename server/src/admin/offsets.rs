@@ -13,6 +13,10 @@ use super::error::{AdminResult, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
 use super::routing::Results;
 
+/// The `replica_id` with which ListOffsets asks as a consumer, and as a tool that may also ask followers.
+const CONSUMER_ID: i32 = -1;
+const DEBUGGING_REPLICA_ID: i32 = -2;
+
 /// The offset to look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OffsetSpec {
@@ -129,6 +133,25 @@ impl AdminClient {
         partitions: impl IntoIterator<Item = TopicPartition>,
         spec: OffsetSpec,
     ) -> AdminResult<Results<TopicPartition, ListedOffset>> {
+        self.per_leader(partitions, |leader, partitions| self.ask_offsets(leader, partitions, spec, CONSUMER_ID))
+    }
+
+    /// Looks up the log end offsets of replicas on `broker`, which need not lead them.
+    pub(super) fn replica_ends(
+        &self,
+        broker: i32,
+        partitions: &[TopicPartition],
+    ) -> AdminResult<Results<TopicPartition, ListedOffset>> {
+        self.ask_offsets(broker, partitions, OffsetSpec::Latest, DEBUGGING_REPLICA_ID)
+    }
+
+    fn ask_offsets(
+        &self,
+        broker: i32,
+        partitions: &[TopicPartition],
+        spec: OffsetSpec,
+        replica_id: i32,
+    ) -> AdminResult<Results<TopicPartition, ListedOffset>> {
         let (timestamp, isolation_level) = match spec {
             OffsetSpec::Earliest => (-2, 0),
             OffsetSpec::Latest => (-1, 0),
@@ -136,34 +159,28 @@ impl AdminClient {
             // Negative timestamps have special meanings.
             OffsetSpec::Timestamp(ms) => (ms.max(0), 0),
         };
-        self.per_leader(partitions, |leader, partitions| {
-            let partition = |it: &TopicPartition| ListOffsetsPartition {
-                partition_index: it.partition,
-                timestamp,
-                ..Default::default()
-            };
-            let topics = TopicPartition::by_topic(partitions).map(|(name, partitions)| ListOffsetsTopic {
-                name: name.into(),
-                partitions: partitions.iter().map(partition).collect(),
-            });
-            let request = ListOffsetsRequest {
-                replica_id: -1,
-                isolation_level,
-                topics: topics.collect(),
-                timeout_ms: self.timeout_ms(),
-            };
-            self.read(Target::Broker(leader), &request, 4..=10, |response| {
-                let mut results = Results::new();
-                for topic in &response.topics {
-                    for it in &topic.partitions {
-                        let listed =
-                            ListedOffset { offset: it.offset, timestamp: it.timestamp, leader_epoch: it.leader_epoch };
-                        let checked = check_resource(ApiKey::ListOffsets, &topic.name, it.error_code, None);
-                        results.insert(TopicPartition::new(&*topic.name, it.partition_index), checked.map(|()| listed));
-                    }
+        let partition = |it: &TopicPartition| ListOffsetsPartition {
+            partition_index: it.partition,
+            timestamp,
+            ..Default::default()
+        };
+        let topics = TopicPartition::by_topic(partitions).map(|(name, partitions)| ListOffsetsTopic {
+            name: name.into(),
+            partitions: partitions.iter().map(partition).collect(),
+        });
+        let request =
+            ListOffsetsRequest { replica_id, isolation_level, topics: topics.collect(), timeout_ms: self.timeout_ms() };
+        self.read(Target::Broker(broker), &request, 4..=10, |response| {
+            let mut results = Results::new();
+            for topic in &response.topics {
+                for it in &topic.partitions {
+                    let listed =
+                        ListedOffset { offset: it.offset, timestamp: it.timestamp, leader_epoch: it.leader_epoch };
+                    let checked = check_resource(ApiKey::ListOffsets, &topic.name, it.error_code, None);
+                    results.insert(TopicPartition::new(&*topic.name, it.partition_index), checked.map(|()| listed));
                 }
-                Ok(results)
-            })
+            }
+            Ok(results)
         })
     }
 }

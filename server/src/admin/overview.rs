@@ -7,8 +7,10 @@ use serde::Serialize;
 
 use super::client::AdminClient;
 use super::error::{AdminResult, ErrorKind};
+use super::explain::command::Subject;
+use super::explain::diagnosis::diagnose;
+use super::explain::facts::{Controller, Facts, NodeState};
 use super::routing::in_parallel;
-use super::status::{ClusterStatus, Nodes, brokers_of};
 use super::units::count;
 
 /// The time for which the overview waits for the controller and for each broker. It matters most when they are down.
@@ -22,7 +24,7 @@ pub(crate) struct Overview {
     pub healthy: bool,
     /// The health in one sentence.
     pub summary: String,
-    /// The reasons why the cluster is not healthy, as clauses.
+    /// One sentence for each problem of a node or of the quorum.
     pub problems: Vec<String>,
     /// False if the caller has no Describe on the cluster. The controller and the load are then unknown.
     pub may_describe_cluster: bool,
@@ -44,8 +46,7 @@ pub(crate) struct NodeOverview {
     pub id: i32,
     /// `broker`, `controller` or both.
     pub roles: Vec<&'static str>,
-    /// `up`, `fenced`, `unresponsive` (for the controller) or `unreachable` (for the responding node).
-    pub state: &'static str,
+    pub state: NodeState,
     /// True if the node is drained or is being decommissioned.
     pub is_drained: bool,
     /// The advertised address of the caller's listener.
@@ -61,77 +62,76 @@ pub(crate) struct NodeOverview {
 impl AdminClient {
     /// Reads the overview. It has the cores of the node `with_cores_of` only.
     pub(crate) fn overview(&self, with_cores_of: Option<i32>) -> AdminResult<Overview> {
-        let (cluster, totals) = (self.cluster()?, self.totals()?);
-        let (is_allowed, hurried) = (totals.may_describe_cluster, self.with_timeout(NODE_TIMEOUT));
-        let (mut status, mut nodes, mut warnings): (_, Nodes, _) =
-            (ClusterStatus::default(), brokers_of(cluster.brokers), Vec::new());
-        if is_allowed {
-            match hurried.quorum() {
-                Ok(quorum) => status.add_quorum(&quorum, &mut nodes),
-                Err(error) if error.kind == ErrorKind::Overloaded => return Err(error),
-                Err(error) => status.controller_error = Some(error),
-            }
-        }
-        let brokers = nodes.values().filter(|node| is_allowed && node.state == "up" && node.address.is_some());
-        let mut usages =
-            in_parallel(brokers.map(|node| node.id), |id| hurried.node_usage(*id, with_cores_of == Some(*id)));
-        let mut failures = Vec::new();
+        let cluster = self.cluster()?;
+        let totals = self.totals()?;
+        let is_allowed = totals.may_describe_cluster;
+        let hurried = self.with_timeout(NODE_TIMEOUT);
+        let mut facts = Facts { counts: Some(totals.counts), ..Facts::default() };
+        facts.add_brokers(cluster.brokers);
+        facts.nodes.values_mut().for_each(|node| node.is_reachable = !node.is_fenced);
+        let brokers = facts.nodes.keys().copied().filter(|_| is_allowed);
+        let mut usages = in_parallel(brokers, |id| hurried.node_usage(*id, with_cores_of == Some(*id)));
+        let mut warnings = Vec::new();
         for (id, usage) in &usages {
-            let node = nodes.get_mut(id).expect("the id comes from the map");
+            let node = facts.nodes.get_mut(id).expect("the id comes from the map");
             match usage {
                 Ok(usage) => {
-                    failures.extend(usage.rejects_writes.then(|| format!("node {id} cannot write to its disks")));
-                    failures
-                        .extend(usage.stalled_cores.iter().map(|core| format!("core {core} of node {id} is stalled")));
+                    node.is_reachable = true;
+                    node.faults = usage.faults.clone();
+                    node.stalled_cores = usage.stalled_cores.clone();
                 }
-                Err(error)
-                    if matches!(error.kind, ErrorKind::Unreachable | ErrorKind::Timeout) && !node.is_responsive =>
-                {
-                    node.state = "unreachable";
+                Err(error) if node.is_fenced || matches!(error.kind, ErrorKind::Unreachable | ErrorKind::Timeout) => {
+                    node.is_reachable = false;
                 }
                 Err(error) => warnings.push(format!("The load of node {id} is unknown: {error}")),
             }
         }
-        let PartitionCounts { partitions, leaderless, under_replicated, under_min_isr } = totals.counts;
-        let nodes = nodes.into_values().collect();
-        let status = ClusterStatus { nodes, leaderless, under_replicated, under_min_isr, ..status };
-        let problems = [status.find_problems(), failures].concat();
-        let (node_count, partitions) = (count(status.nodes.len(), "node"), count(partitions, "partition"));
-        let summary = match &problems[..] {
-            [] if is_allowed => format!("The cluster is healthy, with {node_count} and {partitions}."),
-            [] => format!("No problem is visible in {node_count} and the {partitions} that you may describe."),
-            [only] => format!("The cluster needs attention: {only}."),
-            [first @ .., last] if first.len() < 3 => {
-                format!("The cluster needs attention: {} and {last}.", first.join(", "))
+        let mut controller = None;
+        match is_allowed.then(|| hurried.quorum()) {
+            None => {}
+            Some(Ok(quorum)) => {
+                facts.add_quorum(&quorum);
+                controller = Some(quorum.leader);
             }
-            _ => format!(
-                "The cluster needs attention: {}, and {} more problems.",
-                problems[..2].join(", "),
-                problems.len() - 2
+            Some(Err(error)) if error.kind == ErrorKind::Overloaded => return Err(error),
+            Some(Err(_)) => facts.controller = Controller::Missing,
+        }
+        let explanation = diagnose(&facts, &Subject::Cluster);
+        let problems = explanation.problems();
+        let summary = match problems.first() {
+            None if explanation.healthy && !is_allowed => format!(
+                "No problem is visible in {} and the {} that you may describe.",
+                count(facts.nodes.len(), "node"),
+                count(totals.counts.partitions, "partition")
             ),
+            // Otherwise the summary itself names the worst problem.
+            Some(worst) if controller.is_some() && facts.nodes.keys().all(|id| facts.is_up(*id)) => {
+                format!("{} {worst}", explanation.summary)
+            }
+            _ => explanation.summary,
         };
-        let nodes = status.nodes.into_iter().map(|node| {
-            let own = totals.nodes.get(&node.id).copied().unwrap_or_default();
+        let nodes = facts.nodes.iter().map(|(&id, node)| {
+            let own = totals.nodes.get(&id).copied().unwrap_or_default();
             NodeOverview {
-                id: node.id,
-                roles: node.roles,
-                state: node.state,
+                id,
+                roles: node.roles(),
+                state: facts.state(id),
                 is_drained: own.is_drained,
-                address: node.address,
-                rack: node.rack,
+                address: node.address.clone(),
+                rack: node.rack.clone(),
                 leaders: own.leaders,
                 replicas: own.replicas,
-                usage: usages.remove(&node.id).and_then(Result::ok),
+                usage: usages.remove(&id).and_then(Result::ok),
             }
         });
         Ok(Overview {
             cluster_id: cluster.cluster_id,
-            healthy: problems.is_empty(),
+            healthy: explanation.healthy,
             summary,
             problems,
             may_describe_cluster: is_allowed,
             has_authorizer: totals.has_authorizer,
-            controller: status.controller,
+            controller,
             topics: totals.topics,
             counts: totals.counts,
             nodes: nodes.collect(),

@@ -1,4 +1,4 @@
-//! Reads the records of a topic, without a consumer group.
+//! Reads the records of a topic. [`super::member`] adds a consumer group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,7 +10,7 @@ use engine::record::control::parse_marker;
 use engine::record::{BatchError, BatchView, CompressionError, Scratch, TimestampType, batches};
 
 use super::client::{AdminClient, Target};
-use super::clock::{now, sleep};
+use super::clock::{Backoff, now, sleep};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
 use super::offsets::{OffsetSpec, Position};
@@ -66,7 +66,8 @@ pub(crate) struct RecordReader<'a> {
     readable_ends: BTreeMap<TopicPartition, i64>,
     /// The time of the first failure of each partition that has not been read successfully since.
     failing_since: BTreeMap<TopicPartition, Instant>,
-    next_partition_check: Instant,
+    /// `None` if the caller assigns the partitions.
+    next_partition_check: Option<Instant>,
     polls: usize,
     is_idle: bool,
 }
@@ -149,10 +150,42 @@ impl<'a> RecordReader<'a> {
             withheld,
             readable_ends,
             failing_since,
-            next_partition_check: now(),
+            next_partition_check: Some(now()),
             polls: 0,
             is_idle: false,
         })
+    }
+
+    /// Creates a reader without an end, which reads only the partitions that are [started](RecordReader::start).
+    pub(super) fn unassigned(
+        admin: &'a AdminClient,
+        topic: TopicInfo,
+        options: ReadOptions,
+    ) -> AdminResult<RecordReader<'a>> {
+        Ok(RecordReader {
+            next_partition_check: None,
+            ..RecordReader::resume(admin, topic, options, std::iter::empty())?
+        })
+    }
+
+    /// Begins to read `partitions` at their `committed` offsets, and returns the first offset of each. A partition
+    /// without such an offset, or with one beyond its end, begins at the position in the reader's options.
+    pub(super) fn start(&mut self, partitions: &[i32], committed: &BTreeMap<i32, i64>) -> AdminResult<Vec<(i32, i64)>> {
+        // A new partition can reach the group's coordinator before it reaches this client's broker.
+        let mut backoff = Backoff::new(self.admin.timeout());
+        while partitions.iter().any(|index| self.topic.partition(*index).is_err()) && backoff.wait() {
+            self.admin.check_still_exists(&self.topic)?;
+            self.topic = self.admin.topic(&self.topic.name)?;
+        }
+        let logs = self.admin.log_ranges(&self.topic, partitions)?;
+        let mut starts = Vec::new();
+        for (key, default) in self.admin.resolve(&logs, self.options.from)? {
+            let start =
+                committed.get(&key.partition).copied().filter(|offset| *offset <= logs[&key].end).unwrap_or(default);
+            starts.push((key.partition, start));
+            self.remaining.insert(key, start..i64::MAX);
+        }
+        Ok(starts)
     }
 
     pub(crate) fn topic(&self) -> &TopicInfo {
@@ -166,10 +199,13 @@ impl<'a> RecordReader<'a> {
 
     /// Makes a reader that follows all partitions begin with those that it does not know yet, at their first offset.
     fn follow_new_partitions(&mut self) {
-        if !self.options.partitions.is_empty() || self.options.until.is_some() || now() < self.next_partition_check {
+        if !self.options.partitions.is_empty()
+            || self.options.until.is_some()
+            || self.next_partition_check.is_none_or(|at| now() < at)
+        {
             return;
         }
-        self.next_partition_check = now() + NEW_PARTITION_INTERVAL;
+        self.next_partition_check = Some(now() + NEW_PARTITION_INTERVAL);
         // The fetch reports a deleted topic, a missing permission or a cluster that does not respond.
         let found = self.admin.find_topics(&[&self.topic.name]).ok().and_then(|mut all| all.remove(&self.topic.name));
         if let Some(topic) = found.and_then(Result::ok).filter(|topic| topic.id == self.topic.id) {
@@ -239,7 +275,7 @@ impl<'a> RecordReader<'a> {
         polled.records = decoder.records;
         self.recover(failures, &mut polled)?;
         // A reader whose first offset was beyond the end of a partition has begun at that end.
-        if let Position::Offset(first) = self.options.from {
+        if let (Position::Offset(first), Some(_)) = (self.options.from, self.next_partition_check) {
             polled.records.retain(|record| record.offset >= Some(first));
             polled.deleted.retain_mut(|(_, offsets)| {
                 offsets.start = offsets.start.max(first);

@@ -1,11 +1,15 @@
 //! Records as the tools read and write them. Their JSON form is lossless.
 
+use std::str::FromStr;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use regex_automata::meta::Regex;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::json_path::JsonPath;
 
 /// A key, a value or a part of a header. In JSON it is a string if it is UTF-8, and otherwise `{"base64": "..."}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -129,6 +133,57 @@ pub(crate) struct RecordFilter {
     /// Must match within one field in `scope`.
     pub pattern: Option<Regex>,
     pub scope: SearchScope,
+    /// All of these must hold.
+    pub fields: Vec<FieldCondition>,
+    pub headers: Vec<HeaderCondition>,
+}
+
+/// `PATH=TEXT`: the record's value is JSON, and has a field with this text. `PATH` alone asks only for the field.
+#[derive(Debug, Clone)]
+pub(crate) struct FieldCondition {
+    path: JsonPath,
+    text: Option<String>,
+}
+
+/// `NAME=VALUE`: the record has such a header. `NAME` alone accepts any value.
+#[derive(Debug, Clone)]
+pub(crate) struct HeaderCondition {
+    name: String,
+    value: Option<String>,
+}
+
+fn split_condition(text: &str) -> (&str, Option<String>) {
+    text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.to_owned())))
+}
+
+impl FromStr for FieldCondition {
+    type Err = String;
+
+    fn from_str(condition: &str) -> Result<FieldCondition, String> {
+        let (path, text) = split_condition(condition);
+        Ok(FieldCondition { path: path.parse()?, text })
+    }
+}
+
+impl From<&str> for HeaderCondition {
+    fn from(condition: &str) -> HeaderCondition {
+        let (name, value) = split_condition(condition);
+        HeaderCondition { name: name.to_owned(), value }
+    }
+}
+
+impl FieldCondition {
+    fn holds(&self, record: &engine::record::Record<'_>) -> bool {
+        let found = record.value.and_then(|value| self.path.text_in(value));
+        found.is_some_and(|found| self.text.as_ref().is_none_or(|text| *text == found))
+    }
+}
+
+impl HeaderCondition {
+    fn holds(&self, record: &engine::record::Record<'_>) -> bool {
+        let has_value = |value| self.value.as_ref().is_none_or(|wanted| value == Some(wanted.as_bytes()));
+        record.headers().any(|(name, value)| name == self.name.as_bytes() && has_value(value))
+    }
 }
 
 /// The fields of a record that a search covers.
@@ -145,7 +200,7 @@ pub(crate) enum SearchScope {
 
 impl RecordFilter {
     pub(crate) fn is_empty(&self) -> bool {
-        self.key.is_none() && self.pattern.is_none()
+        self.key.is_none() && self.pattern.is_none() && self.fields.is_empty() && self.headers.is_empty()
     }
 
     pub(crate) fn matches(&self, record: &engine::record::Record<'_>) -> bool {
@@ -156,5 +211,7 @@ impl RecordFilter {
         let mut fields = fields.into_iter().chain(headers.flat_map(|(name, value)| [Some(name), value])).flatten();
         self.key.as_deref().is_none_or(|key| record.key == Some(key))
             && self.pattern.as_ref().is_none_or(|pattern| fields.any(|field| pattern.is_match(field)))
+            && self.headers.iter().all(|condition| condition.holds(record))
+            && self.fields.iter().all(|condition| condition.holds(record))
     }
 }

@@ -62,17 +62,27 @@ impl AdminClient {
         if !page.may_describe_cluster || page.topics.is_empty() {
             return Ok(Gathered { value: page, warnings: Vec::new() });
         }
-        let request = SummaryRequest::TopicUsage(page.topics.iter().map(|topic| topic.name.clone()).collect());
-        let Gathered { value: usages, warnings } = self
-            .gather::<BTreeMap<String, TopicUsage>>(None, &request)
-            .unwrap_or_else(|error| Gathered { value: Vec::new(), warnings: vec![error.message] });
-        for topic in &mut page.topics {
-            topic.usage = usages.iter().filter_map(|it| it.get(&topic.name).copied()).reduce(|one, other| TopicUsage {
-                disk_bytes: one.disk_bytes + other.disk_bytes,
-                bytes_per_s: one.bytes_per_s + other.bytes_per_s,
-            });
-        }
+        let Gathered { value: mut usages, warnings } =
+            self.topic_usage(page.topics.iter().map(|topic| topic.name.clone()).collect());
+        page.topics.iter_mut().for_each(|topic| topic.usage = usages.remove(&topic.name));
         Ok(Gathered { value: page, warnings })
+    }
+
+    /// Returns the sizes and the traffic of topics, summed over the brokers that respond.
+    pub(crate) fn topic_usage(&self, names: Vec<String>) -> Gathered<BTreeMap<String, TopicUsage>> {
+        let Gathered { value: usages, warnings } = self
+            .gather::<BTreeMap<String, TopicUsage>>(None, &SummaryRequest::TopicUsage(names))
+            .unwrap_or_else(|error| Gathered { value: Vec::new(), warnings: vec![error.message] });
+        let mut sums = BTreeMap::<_, TopicUsage>::new();
+        for (name, usage) in usages.into_iter().flatten() {
+            let sum = sums.entry(name).or_default();
+            sum.disk_bytes += usage.disk_bytes;
+            sum.bytes_per_s += usage.bytes_per_s;
+            sum.bytes_in_per_s += usage.bytes_in_per_s;
+            sum.records_in_per_s += usage.records_in_per_s;
+            sum.bytes_out_per_s += usage.bytes_out_per_s;
+        }
+        Gathered { value: sums, warnings }
     }
 
     /// Returns the bytes in the remote tier for each partition of `topic` that has any.
@@ -138,8 +148,22 @@ impl AdminClient {
 
     /// Returns the `limit` groups that were furthest behind when their coordinators last measured them.
     pub(crate) fn lagging_groups(&self, order: LagOrder, limit: usize) -> AdminResult<Gathered<Vec<LaggingGroup>>> {
-        let Gathered { value, warnings } =
-            self.gather::<Vec<LaggingGroup>>(None, &SummaryRequest::LaggingGroups { order, limit })?;
+        self.ranked_groups(&SummaryRequest::LaggingGroups { order, limit }, order, limit)
+    }
+
+    /// Returns up to `limit` groups that read `topic`, with their lag in it, highest lag first.
+    pub(crate) fn topic_groups(&self, topic: &str, limit: usize) -> AdminResult<Gathered<Vec<LaggingGroup>>> {
+        let topic = self.topic(topic)?.name;
+        self.ranked_groups(&SummaryRequest::TopicGroups { topic, limit }, LagOrder::Records, limit)
+    }
+
+    fn ranked_groups(
+        &self,
+        request: &SummaryRequest,
+        order: LagOrder,
+        limit: usize,
+    ) -> AdminResult<Gathered<Vec<LaggingGroup>>> {
+        let Gathered { value, warnings } = self.gather::<Vec<LaggingGroup>>(None, request)?;
         let mut groups = value.concat();
         groups.sort_by_cached_key(|group| (Reverse(order.measure(group.lag, group.age_ms)), group.name.clone()));
         groups.truncate(limit);

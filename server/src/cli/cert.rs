@@ -7,16 +7,20 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use corelog_broker::security::certificates::failed;
-use corelog_broker::security::stores::read_text;
+use credentials::stores::{encode_pkcs12, read_text};
 use engine::link::trust::NODE_NAME;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Validity of a generated CA certificate, in days.
 const CA_VALIDITY_DAYS: u32 = 3650;
 /// How far a certificate's start of validity is backdated, to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3600);
+/// The password of the files for browsers, which refuse a file without one. Only the mode of a file protects it.
+const BROWSER_PASSWORD: &str = "corelog";
 
 /// Arguments of `corelog cert`.
 #[derive(Debug, Args)]
@@ -71,14 +75,20 @@ pub fn generate(args: &CertArgs) -> Result<(), String> {
         let (key, certificate) =
             issue(&args.dir.join(format!("client-{name}.pem")), &params, &ca, &format!("User:CN={name}"))?;
         let stores = [
-            ("keystore.key", key),
-            ("keystore.certificate.chain", certificate),
+            ("keystore.key", key.serialize_pem()),
+            ("keystore.certificate.chain", certificate.pem()),
             ("truststore.certificates", ca_pem.clone()),
         ];
         let stores = stores.map(|(name, pem)| format!("ssl.{name}={}\n", pem.trim().replace('\n', "\\n"))).concat();
         let path = args.dir.join(format!("client-{name}.properties"));
-        write(&path, &format!("security.protocol=SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n{stores}"))?;
+        write(&path, format!("security.protocol=SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n{stores}"))?;
         println!("{}: client configuration for --command-config and Java clients", path.display());
+        let path = path.with_extension("p12");
+        write(&path, encode_pkcs12(&key.serialize_der(), certificate.der(), BROWSER_PASSWORD))?;
+        println!(
+            "{}: import it into a browser for the web console; its password is {BROWSER_PASSWORD}",
+            path.display()
+        );
     }
     Ok(())
 }
@@ -91,8 +101,8 @@ fn load_or_create_ca(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), S
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pair = KeyPair::generate().map_err(failed)?;
-        write(&key, &pair.serialize_pem())?;
-        write(&certificate, &params.self_signed(&pair).map_err(failed)?.pem())?;
+        write(&key, pair.serialize_pem())?;
+        write(&certificate, params.self_signed(&pair).map_err(failed)?.pem())?;
         println!(
             "{}: CA certificate for --tls-ca and all clients, valid until {}",
             certificate.display(),
@@ -123,27 +133,27 @@ fn params(name: &str, hosts: &[&str], days: u32) -> Result<CertificateParams, St
     Ok(params)
 }
 
-/// Generates a key and a signed certificate, writes them to `path`, and returns both as PEM.
+/// Generates a key and a signed certificate, writes them to `path`, and returns both.
 fn issue(
     path: &Path,
     params: &CertificateParams,
     ca: &Issuer<'_, KeyPair>,
     description: &str,
-) -> Result<(String, String), String> {
+) -> Result<(KeyPair, Certificate), String> {
     let key = KeyPair::generate().map_err(failed)?;
-    let (certificate, key) = (params.signed_by(&key, ca).map_err(failed)?.pem(), key.serialize_pem());
-    write(path, &format!("{key}{certificate}"))?;
+    let certificate = params.signed_by(&key, ca).map_err(failed)?;
+    write(path, key.serialize_pem() + &certificate.pem())?;
     println!("{}: {description}, valid until {}", path.display(), params.not_after.date());
     Ok((key, certificate))
 }
 
 /// Writes a file with mode 0600. The replacement is atomic, because a broker may be reading the file.
 #[expect(clippy::disallowed_methods, reason = "this command runs without an Io")]
-fn write(path: &Path, text: &str) -> Result<(), String> {
+fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<(), String> {
     let new = path.with_added_extension("new");
     drop(std::fs::remove_file(&new));
     let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&new);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    let written = file.and_then(|mut file| file.write_all(content.as_ref()).and_then(|()| file.sync_all()));
     written
         .and_then(|()| std::fs::rename(&new, path))
         .map_err(|error| format!("File {} cannot be written: {error}", path.display()))

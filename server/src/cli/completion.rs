@@ -8,9 +8,9 @@ use clap::{Arg, Args, Command, FromArgMatches};
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
+use credentials::contexts::Contexts;
 
 use super::args::ClientArgs;
-use super::contexts::Contexts;
 use crate::admin::{AdminClient, AdminResult};
 
 /// The variable in which the script passes the name of its shell.
@@ -118,5 +118,5 @@ fn query(names: impl FnOnce(&AdminClient) -> AdminResult<Vec<String>>) -> Option
     let matches = ClientArgs::augment_args(Command::new("corelog")).try_get_matches_from(flags).ok()?;
     let mut client = ClientArgs::from_arg_matches(&matches).ok()?;
     client.timeout = TIMEOUT;
-    names(&client.connect_and(|_, _| ()).ok()?).ok()
+    names(&client.connect_to(client.cluster.resolve().ok()?)).ok()
 }

@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
+use credentials::client::Credentials;
+use credentials::contexts::{Context, Contexts};
 
 use super::args::Family;
-use super::contexts::{Context, Contexts};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{list, or_dash, table};
-use crate::admin::credentials::Credentials;
 
 /// The subcommands of `corelog context`. Each prints the contexts as they are afterwards.
 #[derive(Debug, Subcommand)]
@@ -44,15 +44,17 @@ pub(super) fn run(Family { command, client }: Family<ContextCommand>) -> Outcome
     let contexts = match command {
         ContextCommand::List => Contexts::read()?,
         ContextCommand::Set { name, is_current } => {
-            if client.bootstrap_server.is_empty() {
+            if client.cluster.bootstrap_server.is_empty() {
                 return Err(Failure::usage("Pass the cluster's address as -b HOST:PORT"));
             }
-            let file = client.command_config.as_deref();
+            let file = client.cluster.command_config.as_deref();
             file.map(Credentials::read).transpose()?;
             let command_config = file.map(std::path::absolute).transpose().map_err(|error| error.to_string())?;
             Contexts::update(|all| {
-                all.contexts
-                    .insert(name.clone(), Context { bootstrap: client.bootstrap_server.clone(), command_config });
+                all.contexts.insert(
+                    name.clone(),
+                    Context { bootstrap: client.cluster.bootstrap_server.clone(), command_config },
+                );
                 all.current = is_current.then_some(name).or(all.current.take());
                 Ok(())
             })?

@@ -10,6 +10,7 @@ use super::outcome::{Failure, Outcome, health};
 use super::output::{count, escape};
 use crate::admin::clock::{now, sleep};
 use crate::admin::explain::command::{Command, Subject};
+use crate::admin::explain::facts::Thresholds;
 use crate::admin::explain::finding::{Explanation, Finding, Severity};
 use crate::admin::values;
 use crate::admin::{AdminClient, AdminResult, ErrorKind, TopicPartition};
@@ -27,10 +28,14 @@ pub struct ExplainArgs {
     name: Option<String>,
     #[command(subcommand)]
     subject: Option<SubjectCommand>,
-    /// Longest time between two commits of a healthy consumer. A group that is behind is observed for this long.
-    /// Unconsumed records and open transactions count as old after twice this time
-    #[arg(long, global = true, value_name = "DURATION", default_value = "6s", value_parser = parse_interval)]
-    commit_interval: Duration,
+    /// Usual time between two commits of a consumer. A group that is behind is observed for this long. Unconsumed
+    /// records and open transactions count as old after twice this time [default: 6s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = parse_interval)]
+    commit_interval: Option<Duration>,
+    /// Time without progress after which a consumer or a transaction counts as stuck, and a node as possibly lost. No
+    /// step that can lose data is offered earlier [default: 10m]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = values::duration)]
+    stuck_after: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -100,14 +105,19 @@ pub struct OkToStopArgs {
     wait: Option<Duration>,
 }
 
-pub(super) fn explain(ExplainArgs { name, subject, commit_interval, client }: ExplainArgs) -> Outcome {
+pub(super) fn explain(ExplainArgs { name, subject, commit_interval, stuck_after, client }: ExplainArgs) -> Outcome {
     if name.is_some() && subject.is_some() {
         return Err(Failure::usage("Name only one thing to explain"));
     }
+    let default = Thresholds::default();
+    let thresholds = Thresholds {
+        commit_interval: commit_interval.unwrap_or(default.commit_interval),
+        stuck_after: stuck_after.unwrap_or(default.stuck_after),
+    };
     let (admin, spinner) = (client.connect()?, spinner());
     let explained = match name {
-        Some(name) => admin.explain_name(&name, commit_interval),
-        None => admin.explain(&subject.map_or(Subject::Cluster, Subject::from), commit_interval),
+        Some(name) => admin.explain_name(&name, thresholds),
+        None => admin.explain(&subject.map_or(Subject::Cluster, Subject::from), thresholds),
     };
     spinner.finish_and_clear();
     let explanation = explained.map_err(|error| match error.kind {
@@ -116,7 +126,7 @@ pub(super) fn explain(ExplainArgs { name, subject, commit_interval, client }: Ex
     })?;
     // The first finding about a single subject says more than the summary.
     let has_summary = explanation.healthy || explanation.subject == Subject::Cluster;
-    client.print(&explanation, |it| render(it, has_summary, &client.connection_flags()));
+    client.print(&explanation, |it| render(it, has_summary, &client.cluster.given()));
     // The missing facts may be all the partitions of the cluster or node.
     let is_broad = matches!(explanation.subject, Subject::Cluster | Subject::Node(_));
     if is_broad && explanation.healthy && !explanation.unknown.is_empty() {
@@ -127,27 +137,23 @@ pub(super) fn explain(ExplainArgs { name, subject, commit_interval, client }: Ex
 
 pub(super) fn cluster_health(HealthArgs { wait, client }: HealthArgs) -> Outcome {
     let explanation = poll(&client.connect()?, wait, AdminClient::health)?;
-    client.print(&explanation, |explanation| {
-        let problems =
-            explanation.findings.iter().filter(|it| it.severity != Severity::Notice).take(MAX_SHOWN).map(|it| {
-                let others = Some(it.partition_count.saturating_sub(1)).filter(|others| *others > 0);
-                let others = others.map(|others| format!(" The same applies to {}.", count(others, "other partition")));
-                format!("  {}{}", it.summary, others.unwrap_or_default())
-            });
-        let command = Command::Explain(Subject::Cluster).line(&client.connection_flags());
-        let hint = (!explanation.healthy).then(|| format!("For the reasons and remedies, run: {command}"));
-        let lines =
-            [explanation.summary.clone()].into_iter().chain(problems).chain(unknown_lines(explanation)).chain(hint);
-        escaped(lines)
-    });
+    client.print(&explanation, |it| verdict(it, client.cluster.given()));
     health(explanation.healthy)
+}
+
+/// Returns the verdict of `cluster health` and `cluster status`. `flags` select the cluster.
+pub(super) fn verdict(explanation: &Explanation, flags: Vec<(&'static str, String)>) -> String {
+    let problems = explanation.problems().into_iter().take(MAX_SHOWN).map(|sentence| format!("  {sentence}"));
+    let command = Command::Explain(Subject::Cluster).line(&flags);
+    let hint = (!explanation.healthy).then(|| format!("For the reasons and remedies, run: {command}"));
+    escaped([explanation.summary.clone()].into_iter().chain(problems).chain(unknown_lines(explanation)).chain(hint))
 }
 
 pub(super) fn ok_to_stop(client: &ClientArgs, OkToStopArgs { mut ids, wait }: OkToStopArgs) -> Outcome {
     ids.sort_unstable();
     ids.dedup();
     let explanation = poll(&client.connect()?, wait, |admin| admin.check_stop(&ids))?;
-    client.print(&explanation, |it| render(it, true, &client.connection_flags()));
+    client.print(&explanation, |it| render(it, true, &client.cluster.given()));
     health(explanation.healthy)
 }
 
@@ -260,6 +266,7 @@ mod tests {
             Command::AbortTransaction(name()),
             Command::AbortProducer(id(), 9),
             Command::FindHanging(name()),
+            Command::RemoteStatus,
         ];
         subjects.into_iter().map(Command::Explain).chain(others).collect()
     }

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use clap::builder::styling::{AnsiColor, Style};
 use clap::{Arg, Args};
 
+use super::measure::{self, MeasureArgs};
+use super::outcome::{Outcome, SUCCESS};
 use crate::config::Serve;
 use crate::host::changes::{self, Reverted, SAVED_FILE, Written};
 use crate::host::checks::{Finding, Verdict};
@@ -34,6 +36,12 @@ pub struct TuneArgs {
     /// Restore the kernel settings that --apply saved. Needs root
     #[arg(long, conflicts_with = "apply")]
     revert: bool,
+    /// Try several plans for --cores and --metadata-cores with temporary brokers and loadgen, and print the best. Takes
+    /// a few minutes, and needs an idle machine
+    #[arg(long, conflicts_with_all = ["apply", "revert"])]
+    measure: bool,
+    #[command(flatten)]
+    measurement: MeasureArgs,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -50,8 +58,8 @@ struct NodeArgs {
 
 /// Keeps the help short. The hidden flags still work.
 fn hide_broker_flag(arg: Arg) -> Arg {
-    let is_shown = matches!(arg.get_long(), Some("disk" | "apply" | "revert" | "nic" | "config"));
-    arg.hide(!is_shown)
+    let is_hidden = arg.get_help_heading().is_some() && arg.get_long() != Some("config");
+    arg.hide(is_hidden).help_heading(None)
 }
 
 /// Prints a line. A closed pipe must neither interrupt a change nor alter the exit status.
@@ -89,26 +97,29 @@ fn print_finding(finding: &Finding) {
     print(&format!("{style}{word}{style:#}  {:13}  {message}", finding.check));
 }
 
-/// Prints the tuning plan and applies it on request, or restores the saved settings.
-///
-/// # Errors
-/// If the flags are invalid, the old values cannot be saved or read, or the kernel rejects a setting.
-pub fn tune(args: TuneArgs) -> Result<(), String> {
+/// Runs `corelog tune`.
+pub(super) fn tune(args: TuneArgs) -> Outcome {
     let host = Host::current();
-    if args.revert {
-        return revert(&host);
+    if args.measure {
+        return measure::run(&args.measurement, &host, &args.node.serve.read_without_waiting()?);
     }
-    let plan = TuningPlan::new(&host, &args.node.serve.read_without_waiting()?, &args.node.nic)?;
+    if args.revert { revert(&host) } else { plan(&host, args) }?;
+    SUCCESS
+}
+
+/// Prints the tuning plan, and applies it on request.
+fn plan(host: &Host, args: TuneArgs) -> Result<(), String> {
+    let plan = TuningPlan::new(host, &args.node.serve.read_without_waiting()?, &args.node.nic)?;
     let changes = plan.changes.iter().map(|it| format!("{}: {} -> {}  ({})", it.path, it.old, it.new, it.purpose));
     print_section("Hardware", &plan.hardware);
-    print_section("Start the broker with", &[plan.flags()]);
+    print_section("Start the broker with", &[plan.cores.flags(), format!("({})", plan.cores)]);
     print_section("Kernel settings", &changes.collect::<Vec<_>>());
     print_section("Notes", &plan.notes);
     if plan.changes.is_empty() {
         print("No kernel setting needs to change.");
     } else if args.apply {
         let remedy = "The other changes are in effect, and corelog tune --revert undoes them";
-        report("changed", &changes::apply(&host, &plan.changes)?, remedy)?;
+        report("changed", &changes::apply(host, &plan.changes)?, remedy)?;
         print(&format!("They last until a reboot or corelog tune --revert. The old values are in {SAVED_FILE}."));
     } else {
         print("Nothing was changed. To change the kernel settings, repeat this command as root with --apply.");

@@ -10,14 +10,16 @@ pub mod cluster;
 pub mod cluster_config;
 mod completion;
 mod context;
-mod contexts;
 pub mod elect;
 pub mod explain;
 pub mod features;
 pub mod generate;
 pub mod group;
 pub mod host;
+mod interrupt;
+mod keyboard;
 pub mod log;
+mod measure;
 pub mod node;
 pub mod operations;
 mod outcome;
@@ -26,11 +28,13 @@ mod quota;
 mod records;
 pub mod remote;
 mod status;
+mod template;
 pub mod top;
 mod topic;
 pub mod txn;
 mod user;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -48,29 +52,61 @@ use self::remote::RemoteCommand;
 use self::txn::TxnCommand;
 use crate::config::Serve;
 
+/// The output of `corelog -h`. It fits into a terminal of 80 by 24.
+const SHORT_HELP: &str = "\
+Corelog: a Kafka-compatible broker that acknowledges only flushed records.
+
+Usage: corelog [serve] [FLAGS]   run a broker, by default on 127.0.0.1:9092
+       corelog COMMAND ...       use a cluster, chosen with -b HOST:PORT
+
+Commands:
+  Data         topic, group, txn, apply
+  Diagnosis    explain, top, client, bundle, log
+  Cluster      cluster, node, remote, metadata
+  Security     cert, user, acl, quota
+  This host    doctor, tune, context, completions, man
+
+Common broker flags:
+  --dev                 a small, temporary broker for tests
+  --config FILE         settings as TOML, or a Kafka server.properties
+  --data-dir DIR        one directory per disk [default: ./corelog-data]
+  --listen HOST:PORT    the address for clients; see also --advertise
+  --shards N            the number of CPUs to use; --cores names them
+  --memory SIZE         all memory of the broker, such as 8GiB
+  --set KEY=VALUE       a Kafka broker config
+
+For all flags and examples, run corelog --help or corelog COMMAND --help.";
+
 const EXAMPLES: &str = "Environment:
-  Every flag except --check-config can be set as a variable, such as CORELOG_DATA_DIR for --data-dir. Separate
-  repeated values with commas; CORELOG_SET takes one KEY=VALUE per line. Flags override variables, and variables
-  override the configuration file.
+  Every flag except --check-config can be set as a variable, such as
+  CORELOG_DATA_DIR for --data-dir. Separate repeated values with commas;
+  CORELOG_SET takes one KEY=VALUE per line. Flags override variables, and
+  variables override the configuration file.
 
 Signals:
-  SIGTERM and SIGINT stop the node cleanly. SIGHUP reloads the certificates and the log level.
+  SIGTERM and SIGINT stop the node cleanly. SIGHUP reloads the certificates
+  and the log level.
 
 Examples:
-  corelog                                     run a broker on 127.0.0.1:9092 with data in ./corelog-data
-  corelog --data-dir /var/lib/corelog --cores 0-3 --memory 8GiB
-  corelog --data-dir /disk1/corelog --data-dir /disk2/corelog
-  corelog cert certs --node a.example.org --client admin
-  corelog --listen SSL://a.example.org:9092 --tls-cert certs/node-a.example.org.pem --tls-ca certs/ca.pem
-  corelog --config server.properties          use an existing Kafka configuration
-  corelog --set num.partitions=8 --set auto.create.topics.enable=false
-  corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen SSL://a:9092 --tls-cert ... --tls-ca ...
-                                              run node 1 of a three-node cluster
+  # A broker on 127.0.0.1:9092, with its data in ./corelog-data
+  corelog
+  # Two disks, four CPUs and a Kafka broker config
+  corelog --data-dir /disk1/corelog --data-dir /disk2/corelog \\
+    --shards 4 --memory 8GiB --set num.partitions=8
+  # An existing Kafka configuration
+  corelog --config server.properties
+  # Node 1 of a cluster of three, with TLS
+  corelog cert certs --node a --node b --node c --client admin
+  corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 \\
+    --listen SSL://a:9092 --tls-cert certs/node-a.pem --tls-ca certs/ca.pem
 
 Connect any Kafka client to the --listen address, or use the commands above:
   corelog topic create greetings
   echo hello | corelog topic produce greetings
   corelog topic consume greetings";
+
+/// The flags that select a cluster, which may also come before the subcommand.
+const CLUSTER_FLAGS: [&str; 5] = ["-b", "--bootstrap-server", "--bootstrap", "--command-config", "--context"];
 
 /// A Kafka-compatible broker that runs one thread per core and writes records to stable storage before acknowledging
 /// them.
@@ -99,7 +135,7 @@ pub enum Command {
     /// Plan the cores, interrupts and kernel settings for this host
     ///
     /// Takes all flags of corelog serve. If --cores is set, the plan keeps those cores. Changes nothing without --apply
-    /// or --revert
+    /// or --revert. --measure finds the best cores by experiment
     Tune(Box<TuneArgs>),
     /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
@@ -136,7 +172,7 @@ pub enum Command {
     Txn(Family<TxnCommand>),
     /// Show the load of cores, topics and clients, live
     ///
-    /// Needs Corelog brokers, and Describe on the cluster. Ctrl-C ends the view
+    /// Needs Corelog brokers, and Describe on the cluster. q or Ctrl-C ends the view
     Top(top::TopArgs),
     /// List the connections of clients
     Client(Family<client::ClientCommand>),
@@ -162,6 +198,32 @@ pub enum Command {
     },
 }
 
+/// Parses the command line, whose first word is the program. Exits after an error or a request for help.
+pub fn parse(words: Vec<OsString>) -> Cli {
+    if words.get(1..).is_some_and(|flags| flags == ["-h"]) {
+        output::print(SHORT_HELP);
+        std::process::exit(0);
+    }
+    Cli::parse_from(with_cluster_flags_last(words))
+}
+
+/// Moves the [`CLUSTER_FLAGS`] at the start of the arguments to their end, or before a `--`.
+fn with_cluster_flags_last(mut words: Vec<OsString>) -> Vec<OsString> {
+    let mut end = 1;
+    while let Some(word) = words.get(end).and_then(|word| word.to_str()) {
+        let (flag, value) = word.split_once('=').map_or((word, None), |(flag, value)| (flag, Some(value)));
+        if !CLUSTER_FLAGS.contains(&flag) {
+            break;
+        }
+        end += if value.is_some() { 1 } else { 2 };
+    }
+    let last = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    if end < last {
+        words[1..last].rotate_left(end - 1);
+    }
+    words
+}
+
 /// Runs a subcommand, prints its error if it fails, and returns the exit status.
 ///
 /// # Panics
@@ -181,7 +243,7 @@ fn dispatch(command: Command) -> Outcome {
     match command {
         Command::Serve(_) => unreachable!("the binary runs the broker"),
         Command::Doctor(args) => Ok(host::doctor(*args)?),
-        Command::Tune(args) => done(host::tune(*args)),
+        Command::Tune(args) => host::tune(*args),
         Command::Log(command) => Ok(log::run(command)?),
         Command::Topic(family) => topic::run(family),
         Command::Apply(args) => apply::run(args),
@@ -202,5 +264,42 @@ fn dispatch(command: Command) -> Outcome {
         Command::Cert(args) => done(cert::generate(&args)),
         Command::Completions { shell } => done(completion::print_script(shell)),
         Command::Man { dir } => done(generate::man_pages(Cli::command(), &dir)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_short_help_fits_on_one_screen_and_names_every_command() {
+        assert!(SHORT_HELP.lines().count() < 24);
+        assert!(SHORT_HELP.lines().chain(EXAMPLES.lines()).all(|line| line.len() < 80));
+        let words = Vec::from_iter(SHORT_HELP.split([' ', '\n', ',', '.', '[', ']']));
+        let cli = Cli::command();
+        for command in cli.get_subcommands() {
+            assert!(words.contains(&command.get_name()), "{}", command.get_name());
+        }
+        for flag in words.iter().filter_map(|word| word.strip_prefix("--")).filter(|flag| *flag != "help") {
+            assert!(cli.get_arguments().any(|it| it.get_long() == Some(flag)), "{flag}");
+        }
+        assert!(cli.get_arguments().all(|flag| flag.get_help_heading().is_some()), "each broker flag has a group");
+    }
+
+    #[test]
+    fn the_cluster_may_be_named_before_the_command_and_kafkas_flags_are_understood() {
+        let parsed = |line: &str| {
+            let words = with_cluster_flags_last(line.split(' ').map(OsString::from).collect());
+            format!("{:?}", Cli::try_parse_from(words).unwrap())
+        };
+        for (line, same) in [
+            ("corelog -b a:1 topic list", "corelog topic list -b a:1"),
+            ("corelog --context=c -b a:1 cluster status --json", "corelog cluster status --json -b a:1 --context c"),
+            ("corelog -b a:1 topic describe -- -t", "corelog topic describe -b a:1 -- -t"),
+            ("corelog topic create x --replication-factor 1", "corelog topic create x --replicas 1"),
+        ] {
+            assert_eq!(parsed(line), parsed(same));
+        }
+        assert!(parsed("corelog topic consume x --from-beginning").contains("from: Earliest"));
     }
 }

@@ -10,6 +10,8 @@ const FAILED: u8 = 1;
 const USAGE: u8 = 2;
 /// The exit status for a cluster that responds but is not healthy, and for a command that did part of its work.
 const UNHEALTHY: u8 = 3;
+/// The exit status after SIGINT, as in a shell.
+const INTERRUPTED: u8 = 130;
 
 /// The result of a command.
 pub(super) type Outcome = Result<ExitCode, Failure>;
@@ -38,6 +40,11 @@ impl Failure {
     /// otherwise 1. `message` must name the steps that are left.
     pub(super) fn unfinished(has_done_some: bool, message: impl Into<String>) -> Failure {
         Failure { message: message.into(), status: if has_done_some { UNHEALTHY } else { FAILED } }
+    }
+
+    /// Creates the failure of a command that a signal has ended, with the exit status 130.
+    pub(super) fn interrupted(message: impl Into<String>) -> Failure {
+        Failure { message: message.into(), status: INTERRUPTED }
     }
 
     /// Prints the message on stderr, and returns the exit status.

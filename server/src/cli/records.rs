@@ -6,14 +6,18 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueP
 use clap::{Args, ValueEnum};
 use engine::record::Codec;
 use regex_automata::meta::Regex;
+use regex_automata::util::syntax;
 use serde_json::json;
 
 use super::args::ClientArgs;
+use super::interrupt::Interrupt;
 use super::outcome::{Failure, Outcome, SUCCESS, health};
 use super::output::{self, count, note};
+use super::template::{Part, Template};
+use crate::admin::member::GroupReader;
 use crate::admin::offsets::Position;
-use crate::admin::reader::{ReadOptions, RecordReader};
-use crate::admin::records::{Data, Header, Record, RecordFilter, SearchScope, bytes_of};
+use crate::admin::reader::{Polled, ReadOptions, RecordReader};
+use crate::admin::records::{Data, FieldCondition, Header, HeaderCondition, Record, RecordFilter, SearchScope};
 use crate::admin::values;
 use crate::admin::writer::RecordWriter;
 
@@ -76,6 +80,14 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "POSITION", default_value = "earliest", allow_hyphen_values = true)]
     #[arg(value_parser = values::position)]
     from: Position,
+    /// The same as --from earliest, as in Kafka's console consumer
+    #[arg(long, hide = true, conflicts_with = "from")]
+    from_beginning: bool,
+    /// Join this consumer group, continue at its offsets, and commit what has been read. Waits for new records until
+    /// Ctrl-C or --max-records. --from applies to the partitions without an offset
+    #[arg(long, short, value_name = "GROUP", conflicts_with_all = ["until", "partitions"])]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
     /// Stop before this position, which has the same forms
     #[arg(long, value_name = "POSITION", default_value = "latest", allow_hyphen_values = true)]
     #[arg(value_parser = values::position)]
@@ -93,11 +105,20 @@ pub struct ConsumeArgs {
     #[arg(long, short, value_name = "KEY")]
     key: Option<String>,
     /// Print only the records whose key, value or a header matches this regular expression
-    #[arg(long, value_name = "REGEX", value_parser = pattern)]
-    grep: Option<Regex>,
+    #[arg(long, value_name = "REGEX", value_parser = |text: &str| pattern(text, false).map(|_| text.to_owned()))]
+    grep: Option<String>,
+    /// Let --grep match in either case
+    #[arg(long, short, requires = "grep")]
+    ignore_case: bool,
     /// The fields that --grep searches. header covers the names and the values of headers
     #[arg(long = "in", value_name = "FIELDS", default_value = "all", requires = "grep")]
     scope: SearchScope,
+    /// Print only the records whose value is JSON with this field, such as user.id=42 or items.0.sku=A1. Can be repeated
+    #[arg(long = "where", value_name = "PATH[=TEXT]")]
+    fields: Vec<FieldCondition>,
+    /// Print only the records with this header. Can be repeated
+    #[arg(long = "header", short = 'H', value_name = "NAME[=VALUE]")]
+    headers: Vec<HeaderCondition>,
     /// Format of the output: text for one value per line, or json for one object per line with all fields. --json
     /// also selects json
     #[arg(long, value_name = "FORMAT", default_value = "text", hide_possible_values = true)]
@@ -105,13 +126,20 @@ pub struct ConsumeArgs {
     /// In text format, print the key and this string before each value
     #[arg(long, value_name = "STRING")]
     key_separator: Option<String>,
+    /// Print this line for each record, such as '{partition}:{offset} {key} {value.user.id}'. The fields are topic,
+    /// partition, offset, timestamp, time, key, value, headers, header.NAME, and key.PATH and value.PATH for JSON
+    #[arg(long, short, value_name = "TEXT", conflicts_with_all = ["format", "key_separator"])]
+    template: Option<Template>,
     /// Also print the records of open and aborted transactions
     #[arg(long)]
     uncommitted: bool,
 }
 
-fn pattern(text: &str) -> Result<Regex, String> {
-    Regex::new(text).map_err(|error| error.syntax_error().map_or(error.to_string(), ToString::to_string))
+fn pattern(text: &str, ignores_case: bool) -> Result<Regex, String> {
+    Regex::builder()
+        .syntax(syntax::Config::new().case_insensitive(ignores_case))
+        .build(text)
+        .map_err(|error| error.syntax_error().map_or(error.to_string(), ToString::to_string))
 }
 
 pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
@@ -123,7 +151,9 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
     if io::stdin().is_terminal() {
         note("Type one record per line, and Ctrl-D to finish.");
     }
-    let (mut input, mut lines) = (BufReader::with_capacity(INPUT_BYTES, io::stdin().lock()), 0_u64);
+    let interrupt = Interrupt::catch();
+    let mut input = BufReader::with_capacity(INPUT_BYTES, interrupt);
+    let mut lines = 0_u64;
     loop {
         let mut records = Vec::new();
         let has_more = read_records(&mut input, &mut records, |line| args.parse(line, &writer));
@@ -139,6 +169,10 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
         match has_more {
             Ok(true) => {}
             Ok(false) => break,
+            Err(_) if interrupt.is_requested() => {
+                let written = count(writer.acknowledged(), "record");
+                return Err(Failure::interrupted(format!("Interrupted. Wrote {written} to {}", args.topic)));
+            }
             Err(reason) => {
                 let written = count(writer.acknowledged(), "record");
                 let message = format!("Line {} is invalid: {reason}. Wrote {written} before it", lines + 1);
@@ -207,38 +241,49 @@ impl ProduceArgs {
 }
 
 pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
+    if client.json && args.template.is_some() {
+        return Err(Failure::usage("Pass either --json or --template"));
+    }
     let options = ReadOptions {
         partitions: args.partitions,
         from: args.from,
-        until: (!args.follow).then_some(args.until),
+        until: (!args.follow && args.group.is_none()).then_some(args.until),
         is_read_committed: !args.uncommitted,
-        filter: RecordFilter { key: args.key.map(String::into_bytes), pattern: args.grep, scope: args.scope },
+        filter: RecordFilter {
+            key: args.key.map(String::into_bytes),
+            pattern: args.grep.map(|text| pattern(&text, args.ignore_case)).transpose()?,
+            scope: args.scope,
+            fields: args.fields,
+            headers: args.headers,
+        },
     };
     let admin = client.connect()?;
-    let (mut reader, mut left) =
-        (RecordReader::new(&admin, &args.topic, options)?, args.max_records.unwrap_or(usize::MAX));
+    let is_json = client.json || args.format == Format::Json;
     let mut printer = Printer {
-        is_json: client.json || args.format == Format::Json,
+        topic: &args.topic,
+        template: (!is_json).then(|| args.template.unwrap_or_else(|| Template::plain(args.key_separator))),
         is_terminal: io::stdout().is_terminal(),
-        key_separator: args.key_separator,
+        left: args.max_records.unwrap_or(usize::MAX),
+        is_complete: true,
         out: BufWriter::new(io::stdout().lock()),
     };
-    let mut is_complete = true;
-    while left > 0 && !reader.is_finished() {
-        let mut polled = reader.poll(POLL_BYTES)?;
-        is_complete &= polled.deleted.is_empty();
-        for (partition, offsets) in polled.deleted {
-            let (first, last) = (offsets.start, offsets.end - 1);
-            note(&format!("corelog: offsets {first} to {last} of {partition} were deleted before they could be read."));
+    if let Some(group) = &args.group {
+        let interrupt = Interrupt::catch();
+        let mut member = GroupReader::new(&admin, group, &args.topic, options)?;
+        while printer.left > 0 && !interrupt.is_requested() {
+            // After a closed pipe, it is unknown which records have arrived, so none of them is committed.
+            let Some(rest) = printer.print_all(member.poll(POLL_BYTES)?)? else { return SUCCESS };
+            member.commit(rest.iter().filter_map(|record| record.partition.zip(record.offset)))?;
         }
-        polled.records.truncate(left);
-        left -= polled.records.len();
-        match polled.records.iter().try_for_each(|record| printer.print(record)).and_then(|()| printer.out.flush()) {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return SUCCESS,
-            result => result.map_err(|error| Failure::from(format!("Cannot write the records: {error}")))?,
+        return health(printer.is_complete);
+    }
+    let mut reader = RecordReader::new(&admin, &args.topic, options)?;
+    while printer.left > 0 && !reader.is_finished() {
+        if printer.print_all(reader.poll(POLL_BYTES)?)?.is_none() {
+            return SUCCESS;
         }
     }
-    let withheld = if left > 0 { reader.withheld() } else { &[] };
+    let withheld = if printer.left > 0 { reader.withheld() } else { &[] };
     for (partition, offsets) in withheld {
         let (first, last) = (offsets.start, offsets.end - 1);
         note(&format!(
@@ -246,38 +291,51 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
              transaction. Try again when it has ended, or pass --follow or --uncommitted."
         ));
     }
-    health(is_complete && withheld.is_empty())
+    health(printer.is_complete && withheld.is_empty())
 }
 
-struct Printer<W> {
-    is_json: bool,
-    /// Text is escaped for a terminal, and passed to a pipe or file byte for byte.
+struct Printer<'t, W> {
+    topic: &'t str,
+    /// `None` prints JSON.
+    template: Option<Template>,
+    /// Fields are escaped for a terminal, and passed to a pipe or file byte for byte.
     is_terminal: bool,
-    key_separator: Option<String>,
+    /// The number of records that may still be printed.
+    left: usize,
+    /// False once offsets were deleted before they could be read.
+    is_complete: bool,
     out: W,
 }
 
-impl<W: Write> Printer<W> {
-    fn print(&mut self, record: &Record) -> io::Result<()> {
-        if self.is_json {
-            return writeln!(self.out, "{}", output::json(record));
+impl<W: Write> Printer<'_, W> {
+    /// Prints and flushes a poll. Returns the records beyond `--max-records`, or `None` if the output has been closed.
+    fn print_all(&mut self, Polled { mut records, deleted, .. }: Polled) -> Result<Option<Vec<Record>>, Failure> {
+        self.is_complete &= deleted.is_empty();
+        for (partition, offsets) in deleted {
+            let (first, last) = (offsets.start, offsets.end - 1);
+            note(&format!("corelog: offsets {first} to {last} of {partition} were deleted before they could be read."));
         }
-        if let Some(separator) = self.key_separator.clone() {
-            self.print_data(&record.key)?;
-            self.out.write_all(separator.as_bytes())?;
+        let rest = records.split_off(self.left.min(records.len()));
+        self.left -= records.len();
+        match records.iter().try_for_each(|record| self.print(record)).and_then(|()| self.out.flush()) {
+            Ok(()) => Ok(Some(rest)),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(None),
+            Err(error) => Err(format!("Cannot write the records: {error}").into()),
         }
-        self.print_data(&record.value)?;
-        self.out.write_all(b"\n")
     }
 
-    fn print_data(&mut self, data: &Option<Data>) -> io::Result<()> {
-        let bytes = bytes_of(data).unwrap_or_default();
-        if !self.is_terminal {
-            return self.out.write_all(bytes);
+    fn print(&mut self, record: &Record) -> io::Result<()> {
+        let Some(Template(parts)) = &self.template else { return writeln!(self.out, "{}", output::json(record)) };
+        for part in parts {
+            match part {
+                Part::Text(text) => self.out.write_all(text.as_bytes())?,
+                Part::Field(field) if !self.is_terminal => self.out.write_all(&field.of(self.topic, record))?,
+                Part::Field(field) => field.of(self.topic, record).utf8_chunks().try_for_each(|chunk| {
+                    write!(self.out, "{}{}", output::escape(chunk.valid()), chunk.invalid().escape_ascii())
+                })?,
+            }
         }
-        bytes.utf8_chunks().try_for_each(|chunk| {
-            write!(self.out, "{}{}", output::escape(chunk.valid()), chunk.invalid().escape_ascii())
-        })
+        self.out.write_all(b"\n")
     }
 }
 
@@ -285,10 +343,29 @@ impl<W: Write> Printer<W> {
 mod tests {
     use super::*;
 
+    fn printed(template: &str, record: &Record) -> String {
+        let template = Some(template.parse().unwrap());
+        let mut printer =
+            Printer { topic: "t", template, is_terminal: true, left: 1, is_complete: true, out: Vec::new() };
+        printer.print(record).unwrap();
+        String::from_utf8(printer.out).unwrap()
+    }
+
     #[test]
     fn a_value_cannot_control_the_terminal() {
-        let mut printer = Printer { is_json: false, is_terminal: true, key_separator: None, out: Vec::new() };
-        printer.print(&Record { value: Some(Data(b"a\x1b[2J\xff".to_vec())), ..Record::default() }).unwrap();
-        assert_eq!(printer.out, b"a\\u{1b}[2J\\xff\n");
+        let record = Record { value: Some(Data(b"a\x1b[2J\xff".to_vec())), ..Record::default() };
+        assert_eq!(printed("{value}", &record), "a\\u{1b}[2J\\xff\n");
+    }
+
+    #[test]
+    fn a_template_has_fields_and_escapes() {
+        let record = serde_json::from_value(json!({
+            "partition": 2, "offset": 7, "timestamp": 1000, "key": "k", "value": r#"{"user": {"id": 42}}"#,
+            "headers": [{"key": "a.b", "value": "1"}, {"key": "c", "value": null}],
+        }));
+        let template =
+            r"{topic}-{partition}\t{offset} {time} {{{key}}} {value.user.id}|{value.absent}|{header.a.b} {headers}";
+        assert_eq!(printed(template, &record.unwrap()), "t-2\t7 1970-01-01T00:00:01.000Z {k} 42||1 a.b=1,c=\n");
+        assert!(["{valeu}", "{key", "{header}", "{offset.x}"].iter().all(|text| text.parse::<Template>().is_err()));
     }
 }

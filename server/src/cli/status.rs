@@ -1,6 +1,7 @@
 //! The `corelog cluster status` command.
 
 use super::args::ClientArgs;
+use super::explain::verdict;
 use super::operations::progress_text;
 use super::outcome::{Outcome, health};
 use super::output::{note, or_dash, table};
@@ -15,8 +16,8 @@ pub(super) fn show(client: &ClientArgs) -> Outcome {
     if let Some(error) = &status.controller_error {
         note(&format!("corelog: cannot describe the controller quorum, so this status may be stale: {error}"));
     }
-    client.print(&status, render);
-    health(status.healthy)
+    client.print(&status, |it| format!("{}\n\n{}", render(it), verdict(&it.explanation, client.cluster.given())));
+    status.missing.map_or(health(status.healthy), |error| Err(error.into()))
 }
 
 fn render(status: &ClusterStatus) -> String {
@@ -29,7 +30,7 @@ fn render(status: &ClusterStatus) -> String {
     let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
     let row = |it: &NodeStatus| {
         let (roles, state) =
-            (it.roles.join(","), format!("{}{}", it.state, if it.is_drained { ",drained" } else { "" }));
+            (it.roles.join(","), format!("{}{}", it.state.name(), if it.is_drained { ",drained" } else { "" }));
         let [leads, replicas] = [it.leads, it.replicas].map(|count| count.to_string());
         let (id, address, rack) = (it.id.to_string(), or_dash(it.address.as_ref()), or_dash(it.rack.as_ref()));
         [
@@ -49,7 +50,7 @@ fn render(status: &ClusterStatus) -> String {
         format!("Cluster {cluster_id}: {controller}{}", version_line(status)),
         table(head, status.nodes.iter().map(row)),
         format!(
-            "Partitions: {partitions}; under-replicated {under_replicated}, under min ISR {under_min_isr}, leaderless {leaderless}"
+            "Partitions: {partitions}; under-replicated {under_replicated}, below min ISR {under_min_isr}, offline {leaderless}"
         ),
     ];
     if !status.unhealthy_partitions.is_empty() {
@@ -74,11 +75,6 @@ fn render(status: &ClusterStatus) -> String {
     }));
     parts.extend(reassignment_line(status).filter(|_| !status.operations.iter().any(|it| it.goal.moves_data())));
     parts.extend((!status.advice.is_empty()).then(|| status.advice.join("\n")));
-    parts.push(if status.healthy {
-        "The cluster is healthy.".to_owned()
-    } else {
-        format!("The cluster is NOT healthy: {}.", status.problems.join("; "))
-    });
     parts.join("\n\n")
 }
 

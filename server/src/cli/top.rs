@@ -1,7 +1,4 @@
 //! `corelog top`: a live view of the load of cores, topics and clients.
-//!
-//! Invariant: the view only moves the cursor and clears text, and changes no mode of the terminal. The terminal is
-//! therefore in its usual state however the process ends or is suspended.
 
 use std::io;
 use std::time::Duration;
@@ -12,6 +9,8 @@ use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
 
 use super::args::ClientArgs;
 use super::client::{library, text_or_dash, user};
+use super::interrupt::Interrupt;
+use super::keyboard::Keyboard;
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
 use crate::admin::clock::sleep;
@@ -23,6 +22,10 @@ use crate::admin::values;
 const MIN_REQUESTED_ROWS: usize = 200;
 /// The longest time for which a broker that does not respond can freeze the live view.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most columns of a name in the first column of a table that is too wide.
+const MAX_NAME_COLUMNS: usize = 24;
+/// The bars for the load of a core, from idle to saturated.
+const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// The flags of `corelog top`.
 #[derive(Debug, Args)]
@@ -57,8 +60,13 @@ pub(super) fn run(TopArgs { once, interval, node, limit, mut client }: TopArgs) 
     let (admin, rows) = (client.connect()?, limit.clamp(MIN_REQUESTED_ROWS, MAX_REPORT_ROWS));
     let read = || admin.cluster_stats(node, NodeStatsRequest { max_topics: rows, max_clients: rows });
     let mut earlier = read()?;
+    let mut keyboard = is_live.then(|| Keyboard::new(Interrupt::catch()));
     loop {
-        sleep(interval);
+        match keyboard.as_mut().map(|keyboard| keyboard.wait_unless_quit(interval)) {
+            None => sleep(interval),
+            Some(true) => {}
+            Some(false) => return SUCCESS,
+        }
         let mut activity = match read() {
             Ok(later) => Activity::between(&std::mem::replace(&mut earlier, later), &earlier),
             Err(error) if is_live => Activity { warnings: vec![error.message], ..Activity::default() },
@@ -67,7 +75,7 @@ pub(super) fn run(TopArgs { once, interval, node, limit, mut client }: TopArgs) 
         activity.topics.truncate(limit);
         activity.clients.truncate(limit);
         if !is_live {
-            client.print(&activity, |activity| render(activity, usize::MAX));
+            client.print(&activity, |activity| render(activity, usize::MAX, usize::MAX));
             return SUCCESS;
         }
         if draw(&terminal, &activity).is_err() {
@@ -84,41 +92,87 @@ fn draw(terminal: &Term, activity: &Activity) -> io::Result<()> {
     let height = usize::from(height).saturating_sub(1);
     terminal.move_cursor_to(0, 0)?;
     terminal.clear_to_end_of_screen()?;
-    for line in render(activity, height).lines().take(height) {
-        terminal.write_line(&console::truncate_str(line, usize::from(width).saturating_sub(1), ""))?;
+    let width = usize::from(width).saturating_sub(1);
+    for line in render(activity, height, width).lines().take(height) {
+        terminal.write_line(&console::truncate_str(line, width, "…"))?;
     }
     terminal.flush()
 }
 
-/// Renders the warnings and four tables. If they do not fit in `height` lines, the tables keep their busiest rows.
-fn render(activity: &Activity, height: usize) -> String {
+/// Renders the warnings and four tables. If they do not fit in `height` lines, the tables keep their busiest rows, and
+/// bars show all cores. If they do not fit in `width` columns, the tables lose their last columns.
+fn render(activity: &Activity, height: usize, width: usize) -> String {
     let mut cores: Vec<_> =
         activity.nodes.iter().flat_map(|node| node.cores.iter().map(|core| (node.node_id, core))).collect();
     let wanted = [activity.nodes.len(), cores.len(), activity.topics.len(), activity.clients.len()];
-    // Each table has a header, and an empty line between it and the next.
-    let rows = share_rows(wanted, height.saturating_sub(activity.warnings.len() + 2 * wanted.len() - 1));
+    // Each table has a header, and a line between it and the next.
+    let available = height.saturating_sub(activity.warnings.len() + 2 * wanted.len() - 1);
+    let mut bars = Vec::new();
+    let mut rows = share_rows(wanted, available);
+    if rows != wanted {
+        if rows[1] < wanted[1] {
+            bars.extend(activity.nodes.iter().flat_map(|node| core_bars(node, width)).take(available / 3));
+        }
+        // The last table may need a line for its omitted rows too.
+        rows = share_rows(wanted, available.saturating_sub(bars.len() + usize::from(wanted[3] > 0)));
+    }
     cores.sort_by(|a, b| b.1.busy_share.unwrap_or(1.0).total_cmp(&a.1.busy_share.unwrap_or(1.0)));
     cores.truncate(rows[1]);
     cores.sort_by_key(|(node, core)| (*node, core.core));
     let tables = [
-        output::table(
+        table_within(
+            width,
             ["NODE", "REQUESTS/S", "IN/S", "OUT/S", "CONNECTIONS", "PRODUCE P99", "FLUSH P99", "DISK FREE"],
             activity.nodes.iter().take(rows[0]).map(node_row),
         ),
-        output::table(
+        table_within(
+            width,
             ["NODE", "CORE", "CPU", "BUSY", "LONGEST TASK", "PARTITIONS", "CONNECTIONS", "IN/S", "OUT/S", "CROSS-CORE"],
             cores.into_iter().map(|(node, core)| core_row(node, core)),
         ),
-        output::table(
+        table_within(
+            width,
             ["TOPIC", "RECORDS IN/S", "IN/S", "RECORDS OUT/S", "OUT/S", "ERRORS/S", "SIZE"],
             activity.topics.iter().take(rows[2]).map(topic_row),
         ),
-        output::table(
+        table_within(
+            width,
             ["CLIENT ID", "NODE", "REQUESTS/S", "IN/S", "OUT/S", "THROTTLED", "USER", "ADDRESS", "LIBRARY"],
             activity.clients.iter().take(rows[3]).map(client_row),
         ),
     ];
-    activity.warnings.iter().map(|warning| output::escape(warning) + "\n").collect::<String>() + &tables.join("\n\n")
+    let mut lines = Vec::from_iter(activity.warnings.iter().map(|warning| output::escape(warning)));
+    for (index, (table, noun)) in
+        tables.into_iter().zip(["more node", "less busy core", "more topic", "more connection"]).enumerate()
+    {
+        lines.push(table);
+        let omitted = wanted[index] - rows[index];
+        lines.extend(bars.iter().filter(|_| index == 1).cloned());
+        lines.push(if omitted > 0 { format!("({})", output::count(omitted, noun)) } else { String::new() });
+    }
+    lines.join("\n").trim_end().to_owned()
+}
+
+/// Returns lines with one bar for each core of `node`.
+fn core_bars(node: &NodeActivity, width: usize) -> Vec<String> {
+    let bar = |core: &CoreActivity| core.busy_share.map_or('?', |busy| BARS[((busy * 8.0) as usize).min(7)]);
+    let label = format!("{:<4}  busy  ", node.node_id);
+    let lines = node.cores.chunks(width.saturating_sub(label.len()).max(1));
+    lines.map(|cores| format!("{label}{}", String::from_iter(cores.iter().map(bar)))).collect()
+}
+
+/// Returns a table with as many of its first columns as fit in `width`, so that no number is cut.
+fn table_within<const N: usize>(width: usize, head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let mut rows = Vec::from_iter(rows);
+    let fits = |table: &String| table.lines().all(|line| console::measure_text_width(line) <= width);
+    let table = |rows: &[[String; N]], columns| {
+        output::table(head[..columns].to_vec(), rows.iter().map(|row| row[..columns].to_vec()))
+    };
+    if !fits(&table(&rows, N)) {
+        rows.iter_mut()
+            .for_each(|row| row[0] = console::truncate_str(&output::escape(&row[0]), MAX_NAME_COLUMNS, "…").into());
+    }
+    (2..=N).rev().map(|columns| table(&rows, columns)).find(fits).unwrap_or_else(|| table(&rows, 1))
 }
 
 /// Divides `available` rows evenly among tables, of which none gets more than it wants.
@@ -218,9 +272,45 @@ mod tests {
     fn a_small_screen_shows_every_table() {
         let topics = (0..50).map(|n| TopicActivity { name: format!("t{n}"), ..TopicActivity::default() }).collect();
         let activity = Activity { topics, warnings: vec!["one\x1b[2J\ntwo".to_owned()], ..Activity::default() };
-        let text = render(&activity, 20);
+        let text = render(&activity, 20, 200);
         assert_eq!(text.lines().count(), 20, "{text}");
         assert!(text.lines().last().unwrap().starts_with("CLIENT ID") && !text.contains('\x1b'), "{text}");
         assert_eq!(share_rows([3, 40, 0, 40], 12), [3, 5, 0, 4]);
+    }
+
+    #[test]
+    fn sixty_four_shards_are_readable_at_80_by_24() {
+        let core = |core: usize| CoreActivity {
+            core,
+            cpu: Some(core),
+            is_shard: core < 64,
+            busy_share: Some(if core == 40 { 0.97 } else { 0.3 }),
+            longest_task_us: 12_000,
+            partitions: 1_234,
+            connections: 56,
+            requests_per_s: 12_345.0,
+            bytes_in_per_s: 123e6,
+            bytes_out_per_s: 456e6,
+            remote_share: Some(0.98),
+        };
+        let node = |node_id| NodeActivity {
+            node_id,
+            interval_ms: 2_000,
+            produce_p99_us: Some(15_000),
+            flush_p99_us: Some(700),
+            free_share: Some(0.5),
+            cores: (0..65).map(core).collect(),
+        };
+        let topics =
+            (0..20).map(|n| TopicActivity { name: format!("{n}").repeat(60), ..TopicActivity::default() }).collect();
+        let activity = Activity { nodes: (1..=3).map(node).collect(), topics, ..Activity::default() };
+        let text = render(&activity, 23, 79);
+        assert!(text.lines().count() <= 23 && text.lines().all(|line| line.chars().count() <= 79), "{text}");
+        let bars = format!("busy  {}█{}\n", "▃".repeat(40), "▃".repeat(24));
+        assert_eq!((text.matches(&bars).count(), text.matches(" 97% ").count()), (3, 3), "{text}");
+        assert!(text.contains(" less busy cores)") && text.contains(" more topics)"), "{text}");
+        let whole = render(&activity, usize::MAX, usize::MAX);
+        let mut words = text.lines().filter(|line| !line.contains(['(', '▃'])).flat_map(str::split_whitespace);
+        assert!(words.all(|word| word.ends_with('…') || whole.split_whitespace().any(|it| it == word)), "{text}");
     }
 }

@@ -48,7 +48,7 @@ pub enum TopicCommand {
     Trim(TrimArgs),
     /// Write each line of standard input as a record
     Produce(ProduceArgs),
-    /// Print the records of a topic. Joins no group and commits no offsets. Exits with status 3 if an open
+    /// Print the records of a topic. Commits no offsets without --group. Exits with status 3 if an open
     /// transaction or a deletion keeps it from reading some offsets
     Consume(ConsumeArgs),
 }
@@ -61,7 +61,8 @@ pub struct CreateArgs {
     #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
     /// Replication factor [default: the cluster's default.replication.factor]
-    #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i16).range(1..))]
+    #[arg(long, short, alias = "replication-factor", value_name = "COUNT")]
+    #[arg(value_parser = clap::value_parser!(i16).range(1..))]
     replicas: Option<i16>,
     /// A topic config, such as retention.ms=7d or retention.bytes=10GiB. Can be repeated
     #[arg(long = "config", short, value_name = "KEY=VALUE", value_parser = values::config)]
@@ -142,7 +143,7 @@ fn render_list(topics: &[TopicSummary]) -> String {
         let state = match (it.leaderless, it.under_replicated) {
             (0, 0) => "ok".to_owned(),
             (0, partitions) => format!("{partitions} under-replicated"),
-            (partitions, _) => format!("{partitions} leaderless"),
+            (partitions, _) => format!("{partitions} offline"),
         };
         [it.name.clone(), number(it.partitions), it.replicas.to_string(), or_dash(it.size_bytes.map(size)), state]
     });

@@ -11,8 +11,9 @@ use std::path::Path;
 
 use corelog_broker::security::scope::Configs;
 use corelog_broker::security::stores::{read_file, read_text};
+use credentials::properties;
 
-use super::{names, properties};
+use super::names;
 
 const PREFIX: &str = "KAFKA_";
 /// The file that the variables extend.

@@ -44,6 +44,7 @@ pub(super) fn read(
     listen: &[String],
     advertise: &[String],
     is_from_kafka: bool,
+    is_insecure: bool,
     configs: &Configs,
     resolve: impl Fn(&str) -> Result<SocketAddr, String>,
 ) -> Result<Vec<ListenerConfig>, String> {
@@ -81,7 +82,14 @@ pub(super) fn read(
         }
         // A host name is advertised unresolved, because TLS clients check it against the certificate.
         let wanted = advertised_by_name.remove(&name).or((!is_wildcard).then_some(given));
-        let (host, port) = advertised("--advertise", wanted.as_deref(), address)?;
+        let (host, port) = advertised("--advertise", wanted.as_deref(), address).map_err(|message| {
+            match is_wildcard && !protocol.has_tls() && !is_insecure {
+                true => {
+                    format!("{message} A listener beyond loopback also needs TLS and authentication, or --insecure.")
+                }
+                false => message,
+            }
+        })?;
         listeners.push(ListenerConfig {
             advertised: Endpoint { listener: name, host, port },
             ..ListenerConfig::new(protocol, address)

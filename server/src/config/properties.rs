@@ -7,7 +7,6 @@
 
 use corelog_broker::security::scope::Configs;
 use engine::metadata::configs::{broker_configs, config_docs};
-use java_properties::PropertiesIter;
 
 use super::{Serve, kraft, names};
 
@@ -36,32 +35,10 @@ const IGNORABLE_PREFIXES: [&str; 12] = [
     "security.protocol",
 ];
 
-/// Parses the Java properties format: Latin-1 with `\uXXXX` escapes.
-///
-/// # Errors
-/// A message with the number of the malformed line.
-pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
-    // The parser's own decoder panics if the file ends within a character.
-    parse_text(&encoding_rs::WINDOWS_1252.decode(bytes).0)
-}
-
-/// Like [`parse`], for text that is already decoded.
-pub(super) fn parse_text(text: &str) -> Result<Configs, String> {
-    read(PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
-}
-
 /// Returns true if Corelog uses the value of the setting `name` in a `server.properties` file.
 pub(super) fn is_used(name: &str) -> bool {
     let base_name = broker_configs::strip_listener_prefix(name).unwrap_or(name);
     config_docs::has_effect(base_name) || base_name == "principal.builder.class" || kraft::SETTINGS.contains(&name)
-}
-
-fn read(mut lines: PropertiesIter<&[u8]>) -> Result<Configs, String> {
-    let mut configs = Configs::new();
-    let read = lines.read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
-    read.map(|()| configs).map_err(|error| {
-        format!("Line {} of the configuration file is not in Java properties format.", error.line_number().unwrap_or(0))
-    })
 }
 
 impl Serve {
@@ -119,16 +96,5 @@ fn with_suggestion(name: &str) -> String {
         None if name.contains('.') => name.to_owned(),
         // A key that does not look like a config name may be a secret that ended up on its own line.
         None => "(redacted)".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_may_end_within_a_character() {
-        assert_eq!(parse(b"a=\xe9").expect("Latin-1 is valid")["a"], "\u{e9}");
-        assert_eq!(parse(b"\xfe\xff\0a\0=\0").expect("the rest is replaced")["a"], "\u{fffd}");
     }
 }

@@ -8,9 +8,8 @@ use std::path::Path;
 
 use corelog_broker::security::scope::{Configs, Scope};
 use corelog_broker::security::stores::read_text;
+use credentials::properties;
 use regex_automata::meta::Regex;
-
-use super::properties;
 
 /// The setting that lists the providers' names. It is also the prefix of their own settings.
 const PROVIDERS: &str = "config.providers";

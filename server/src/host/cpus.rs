@@ -1,10 +1,10 @@
 //! Reads the CPU topology, and fits the broker's threads into the limits of the host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Host, cgroup};
+use super::{Host, cgroup, devices, mounts};
 use crate::config::Settings;
-use crate::cores::{CorePlan, Topology};
+use crate::cores::{CorePlan, Cpus, Topology};
 use crate::sizing;
 
 /// Reads the topology. If `/sys` is not mounted, every CPU counts as a physical core.
@@ -37,16 +37,25 @@ pub(super) fn isolated(host: &Host) -> Vec<usize> {
 /// Returns the cores of a node with `settings`, and a message if a limit leaves CPUs unused.
 ///
 /// # Errors
-/// As [`CorePlan::new`].
+/// As [`CorePlan::new`], and if `--shards` exceeds the CPUs.
 pub fn core_plan(host: &Host, topology: &Topology, settings: &Settings) -> Result<(CorePlan, Option<String>), String> {
     let mut plan = CorePlan::new(topology, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
-    let message = fit_shards(host, topology, settings, &mut plan);
+    let message = fit_shards(host, topology, settings, &mut plan)?;
     Ok((plan, message))
 }
 
 /// Removes the shards that the node's role or, without `--cores`, a limit rules out. Returns a message about the limit.
-pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, plan: &mut CorePlan) -> Option<String> {
+pub(super) fn fit_shards(
+    host: &Host,
+    topology: &Topology,
+    settings: &Settings,
+    plan: &mut CorePlan,
+) -> Result<Option<String>, String> {
     plan.shards.retain(|_| settings.is_broker);
+    if let Some(wanted) = settings.shards.filter(|_| settings.is_broker) {
+        plan.shards = choose_shards(host, topology, settings, plan, wanted.get())?;
+        return Ok(None);
+    }
     let available = cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY);
     let memory_bytes = settings.memory.map_or(available / 2, |size| size.bytes(available));
     let (max, setting) =
@@ -56,7 +65,7 @@ pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, 
     }
     let cpus = plan.shards.len();
     if settings.cores.is_some() || cpus <= max {
-        return None;
+        return Ok(None);
     }
     // Separate physical cores come first. Nodes that share a machine start at different positions, because they would
     // otherwise all pin their shards to the same CPUs.
@@ -65,5 +74,30 @@ pub(super) fn fit_shards(host: &Host, topology: &Topology, settings: &Settings, 
     plan.shards.rotate_left(position * max % cpus);
     plan.shards.truncate(max);
     plan.shards.sort_unstable();
-    Some(format!("serving partitions on only {max} of {cpus} CPUs; raise {setting} to use more"))
+    Ok(Some(format!("serving partitions on only {max} of {cpus} CPUs; raise {setting} to use more")))
+}
+
+/// Chooses the CPUs of `--shards`. The shard CPUs of `plan` come before the others. Then come separate physical cores
+/// before their SMT siblings, and the NUMA nodes with a NIC or a disk before the others.
+fn choose_shards(
+    host: &Host,
+    topology: &Topology,
+    settings: &Settings,
+    plan: &CorePlan,
+    wanted: usize,
+) -> Result<Vec<usize>, String> {
+    let mut cpus = Vec::from_iter(BTreeSet::from_iter(topology.inherited.iter().chain(&plan.shards).copied()));
+    if wanted > cpus.len() {
+        return Err(format!("--shards is {wanted}, but this process may use only {}; lower it.", Cpus(&cpus)));
+    }
+    let nodes = numa_nodes(host);
+    let devices = devices::active_nics(host).into_iter().chain(mounts::storage_disks(host, settings));
+    let device_nodes = BTreeSet::from_iter(devices.filter_map(|device| device.numa_node));
+    cpus.sort_by_key(|cpu| {
+        let is_remote = nodes.get(cpu).is_none_or(|node| !device_nodes.contains(node));
+        (*cpu == plan.metadata, !plan.shards.contains(cpu), topology.permitted[cpu] != *cpu, is_remote, nodes.get(cpu))
+    });
+    cpus.truncate(wanted);
+    cpus.sort_unstable();
+    Ok(cpus)
 }

@@ -4,12 +4,14 @@
 //! Any file may be missing, as in a container; its value is then unknown, which is never an error. Only `changes`
 //! writes a kernel setting. All I/O here blocks, so no core may use this module.
 
+pub(crate) mod candidates;
 pub mod cgroup;
 pub(crate) mod changes;
 pub mod checks;
 pub mod cpus;
 mod devices;
 mod kernel;
+pub mod locks;
 mod mounts;
 pub(crate) mod probes;
 pub(crate) mod tuning;
@@ -55,6 +57,15 @@ impl Host {
             permitted_cpus: linux::permitted_cpus(),
             descriptors: linux::raise_descriptor_limit(),
         }
+    }
+
+    /// Returns true if a process with the threads of a broker is visible.
+    pub(crate) fn runs_broker(&self) -> bool {
+        let has_name = |dir: &str, name: &str| self.read(format!("{dir}/comm")).is_some_and(|it| it == name);
+        let processes = self.list("/proc").into_iter().map(|pid| format!("/proc/{pid}"));
+        processes.filter(|process| has_name(process, "corelog")).any(|process| {
+            self.list(format!("{process}/task")).iter().any(|id| has_name(&format!("{process}/task/{id}"), "shard-0"))
+        })
     }
 
     /// Translates an absolute path of the machine into the path to open.

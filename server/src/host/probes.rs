@@ -13,8 +13,9 @@ use engine::node::JournalLocation;
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
 use super::mounts::{self, Mount};
-use super::{Host, cpus, kernel, tuning};
+use super::{Host, cgroup, cpus, kernel, tuning};
 use crate::config::Settings;
+use crate::cores::{CorePlan, Topology};
 
 /// Size and alignment in bytes of the writes that measure the flush latency.
 const BLOCK: usize = 4096;
@@ -32,9 +33,10 @@ const MIN_MIB_PER_SECOND: f64 = 100.0;
 /// Runs all checks except the disk measurement. Fails if a requested CPU or interface is unavailable.
 pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -> Result<Vec<Finding>, String> {
     let nics = tuning::select_nics(host, interfaces)?;
-    let (cores, limit) = cpus::core_plan(host, &cpus::topology(host), settings)?;
+    let topology = cpus::topology(host);
+    let (cores, limit) = cpus::core_plan(host, &topology, settings)?;
     let mut findings = io_backend(settings.io, cores.all().len());
-    findings.push(Finding::new("cores", limit.map_or_else(|| pass(cores.to_string()), warn)));
+    findings.push(Finding::new("cores", pinning(host, &cores, settings, limit)));
     findings.extend(checks::reliability(host, settings, &cores));
     for dir in mounts::storage_dirs(settings) {
         let is_journal_dir = settings.journal_location == JournalLocation::Separate(dir.clone());
@@ -45,6 +47,34 @@ pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -
     findings.push(Finding::new("irqbalance", irqbalance(host)));
     findings.push(Finding::new("clock sync", clock_sync()));
     Ok(findings)
+}
+
+/// Warns of shards that share a CPU, and of CPUs that `--cores` or a `limit` leaves unused.
+pub(super) fn pinning(host: &Host, cores: &CorePlan, settings: &Settings, limit: Option<String>) -> Outcome {
+    let topology = cpus::topology(host);
+    if let Some(problem) = cores.describe_shared_cpus().or(limit) {
+        return warn(format!("{cores}: {problem}"));
+    }
+    match cores.describe_unused_cpus(&topology) {
+        None => pass(cores.to_string()),
+        Some(unused) if settings.cores.is_none() || !has_spare_core(host, cores, &topology) => {
+            pass(format!("{cores}, {unused}"))
+        }
+        Some(unused) => warn(format!("{cores}, {unused}; --cores lists CPU numbers, and --shards takes a count")),
+    }
+}
+
+/// Returns true if a physical core is unused beside a shard, and the CPU quota would allow its use. Idle SMT siblings
+/// and idle NUMA nodes are usually intended.
+fn has_spare_core(host: &Host, cores: &CorePlan, topology: &Topology) -> bool {
+    let nodes = cpus::numa_nodes(host);
+    let used = cores.all();
+    let is_spare = |cpu: &usize| {
+        used.iter().all(|other| topology.permitted.get(other) != topology.permitted.get(cpu))
+            && cores.shards.iter().any(|shard| nodes.get(shard) == nodes.get(cpu))
+    };
+    topology.inherited.iter().any(is_spare)
+        && cgroup::cpu_quota(host).is_none_or(|quota| quota >= (cores.shards.len() + 1) as f64)
 }
 
 /// Reports the backend that a node with `threads` cores would use, and for io_uring the locked memory.

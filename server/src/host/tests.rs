@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
+use super::candidates::candidates;
 use super::changes::{self, Reverted, SAVED_FILE};
 use super::checks::Verdict::{self, Fail, Pass, Warn};
 use super::checks::{self, Finding};
@@ -216,7 +217,7 @@ fn missing_information_is_skipped_and_never_passed() {
     let machine = Machine::empty(2);
     let known = Vec::from_iter(machine.findings("").iter().filter(|it| it.verdict != Verdict::Skip).map(|it| it.check));
     assert_eq!(known, ["cores", "open files", "access", "irqbalance"]);
-    assert_eq!(machine.plan("").flags(), "--cores 0-1 --metadata-cores 1");
+    assert_eq!(machine.plan("").cores.flags(), "--cores 0-1 --metadata-cores 1");
     assert_moves(&machine.plan(""), []);
     assert!(machine.0.list("/").is_empty());
 }
@@ -295,7 +296,7 @@ fn low_open_file_limits_are_reported() {
     let mut machine = Machine::virtual_machine();
     for (limit, verdict) in [(1024, Warn), (24, Fail)] {
         machine.0.descriptors = Some(limit);
-        machine.assert_problems("--cores 0", &[(verdict, "open file limit")]);
+        machine.assert_problems("--shards 1", &[(verdict, "open file limit")]);
     }
 }
 
@@ -312,7 +313,7 @@ fn lowest_limit_of_nested_v2_cgroups_applies() {
     }
     assert_eq!(machine.default_shards(""), [0, 1]);
     assert_eq!(machine.default_shards("--node-id 2"), [2, 3]);
-    assert_eq!(machine.plan("").flags(), "--cores 1-2 --metadata-cores 0");
+    assert_eq!(machine.plan("").cores.flags(), "--cores 1-2 --metadata-cores 0");
     machine.assert_problems("--cores 0-2", &[(Warn, "raise it to 3, or use --cores 0-1")]);
     machine.assert_problems("--cores 0-1 --memory 1000MiB", &[(Warn, "OOM")]);
     machine.assert_problems("--cores 0-1 --memory 2GiB", &[(Fail, "only 1024MiB")]);
@@ -333,8 +334,10 @@ fn v1_limits_apply_when_only_an_ancestor_is_visible() {
 #[test]
 fn poor_choices_of_cores_are_reported() {
     let machine = Machine::two_sockets(1);
-    machine.assert_problems("--cores 8,24", &[(Warn, "CPUs 8,24 share physical cores while the core of CPU 9")]);
-    machine.assert_problems("--cores 6-8", &[(Warn, "CPUs 6-7 have no NIC or disk")]);
+    let unused = (Warn, "of 32 CPUs unused");
+    machine
+        .assert_problems("--cores 8,24", &[unused, (Warn, "CPUs 8,24 share physical cores while the core of CPU 9")]);
+    machine.assert_problems("--cores 6-8", &[unused, (Warn, "CPUs 6-7 have no NIC or disk")]);
 }
 
 #[test]
@@ -349,7 +352,7 @@ fn slow_disks_are_reported() {
 fn single_queue_moves_off_the_shards_unless_the_kernel_manages_it() {
     let machine = Machine::virtual_machine();
     let plan = machine.plan("");
-    assert_eq!(plan.flags(), "--cores 1-3 --metadata-cores 0");
+    assert_eq!(plan.cores.flags(), "--cores 1-3 --metadata-cores 0");
     assert_moves(&plan, [(31, 0), (32, 0)]);
     assert!(plan.notes[0].contains("ethtool -L eth0 combined 3"));
     fs::set_permissions(machine.0.path(affinity(31)), fs::Permissions::from_mode(0o444)).unwrap();
@@ -360,19 +363,19 @@ fn single_queue_moves_off_the_shards_unless_the_kernel_manages_it() {
 fn two_socket_machine_gets_one_queue_per_shard_on_the_node_of_its_devices() {
     let machine = Machine::two_sockets(1);
     let (plan, shards) = (machine.plan(""), (9..16).chain(25..32));
-    assert_eq!(plan.flags(), "--cores 9-15,25-31 --metadata-cores 8");
+    assert_eq!(plan.cores.flags(), "--cores 9-15,25-31 --metadata-cores 8");
     assert_moves(&plan, (100..).zip(shards.clone()).chain((200..).zip(shards)));
-    machine.assert_problems(&plan.flags(), &[(Warn, "eth0 interrupts"), (Warn, "eth1 interrupts")]);
+    machine.assert_problems(&plan.cores.flags(), &[(Warn, "eth0 interrupts"), (Warn, "eth1 interrupts")]);
     machine.apply("");
-    machine.assert_problems(&plan.flags(), &[]);
-    assert_moves(&machine.plan(&plan.flags()), []);
+    machine.assert_problems(&plan.cores.flags(), &[]);
+    assert_moves(&machine.plan(&plan.cores.flags()), []);
 }
 
 #[test]
 fn devices_on_both_sockets_use_both_with_queues_near_the_nic() {
     let machine = Machine::two_sockets(0);
     let plan = |nic: &str| TuningPlan::new(&machine.0, &settings(""), &[nic.to_owned()]);
-    assert_eq!(plan("eth0").unwrap().flags(), "--cores 1-15,17-31 --metadata-cores 0");
+    assert_eq!(plan("eth0").unwrap().cores.flags(), "--cores 1-15,17-31 --metadata-cores 0");
     assert_moves(&plan("eth0").unwrap(), (100..).zip((8..16).chain(24..30)));
     assert_eq!(plan("bond0").unwrap().changes.len(), 28);
     assert!(plan("eth7").is_err());
@@ -386,7 +389,7 @@ fn isolated_cpus_get_the_shards_and_no_sata_interrupt() {
     machine.write("/proc/812/comm", "irqbalance");
     machine.mount_data(&machine.partition(&machine.pci(0, 20, &["ahci"]), "sda"));
     let plan = machine.plan("");
-    assert_eq!(plan.flags(), "--cores 2-7 --metadata-cores 0");
+    assert_eq!(plan.cores.flags(), "--cores 2-7 --metadata-cores 0");
     assert_moves(&plan, [(20, 1)]);
     assert!(plan.notes.iter().any(|note| note.contains("irqbalance")));
 }
@@ -449,4 +452,91 @@ fn failed_write_does_not_stop_the_others_and_revert_can_be_repeated() {
     machine.write(&affinity(31), "0");
     changes::revert(&machine.0).unwrap();
     assert_eq!(machine.value(&affinity(31)), "0-3");
+}
+
+/// Returns the CPUs of loadgen, and then each plan of `tune --measure` with its shards and its metadata CPU.
+fn measured_plans(machine: &Machine) -> Vec<String> {
+    let found = candidates(&machine.0).unwrap();
+    let plans =
+        found.plans.iter().map(|it| format!("{}: {} {}", it.rule, CoreList(&it.measured.shards), it.measured.metadata));
+    [CoreList(&found.load_cpus).to_string()].into_iter().chain(plans).collect()
+}
+
+#[test]
+fn measurement_tries_the_plans_that_the_topology_allows() {
+    assert!(candidates(&Machine::empty(1).0).is_err());
+    assert_eq!(measured_plans(&Machine::empty(2)), ["1", "all CPUs: 0 1", "shared metadata CPU: 0 0"]);
+    assert_eq!(measured_plans(&Machine::new(1, 1, 2)), measured_plans(&Machine::empty(2)));
+    assert_eq!(
+        measured_plans(&Machine::new(1, 4, 4)),
+        ["3", "all CPUs: 1-2 0", "half of the cores: 1 0", "shared metadata CPU: 0-2 0"]
+    );
+    assert_eq!(
+        measured_plans(&Machine::new(1, 8, 16)),
+        [
+            "6-7,14-15",
+            "all CPUs: 1-5,8-13 0",
+            "no SMT siblings: 1-5 0",
+            "half of the cores: 1-2 0",
+            "shared metadata CPU: 0-5,8-13 0"
+        ]
+    );
+    let two_sockets = Machine::two_sockets(1);
+    assert_eq!(
+        measured_plans(&two_sockets),
+        [
+            "6-7,14-15,22-23,30-31",
+            "all CPUs: 1-5,8-13,17-21,24-29 0",
+            "no SMT siblings: 1-5,8-13 0",
+            "NUMA node 0: 1-5,16-21 0",
+            "NUMA node 1: 9-13,24-29 8",
+            "half of the cores: 1-5 0",
+            "shared metadata CPU: 0-5,8-13,16-21,24-29 0"
+        ]
+    );
+    assert_eq!(candidates(&two_sockets.0).unwrap().plans[1].whole.flags(), "--cores 1-15 --metadata-cores 0");
+}
+
+fn pinning(machine: &Machine, flags: &str) -> Result<(Verdict, String), String> {
+    let topology = cpus::topology(&machine.0);
+    let (cores, limit) = cpus::core_plan(&machine.0, &topology, &settings(flags))?;
+    Ok(probes::pinning(&machine.0, &cores, &settings(flags), limit).unwrap())
+}
+
+#[test]
+fn unused_and_shared_cpus_are_named() {
+    let machine = Machine::new(1, 2, 2);
+    for (flags, verdict, start) in [
+        ("", Pass, "2 shards on CPUs 0-1, metadata on CPU 1 (shared with a shard)"),
+        (
+            "--cores 1",
+            Warn,
+            "1 shard on CPU 1, metadata on CPU 1 (shared with a shard), 1 of 2 CPUs unused; --cores lists",
+        ),
+        (
+            "--cores 0,0,0",
+            Warn,
+            "3 shards on CPU 0, metadata on CPU 0 (shared with a shard): several shards share CPU 0",
+        ),
+        ("--cores 0 --metadata-cores 1", Pass, "1 shard on CPU 0, metadata on CPU 1"),
+    ] {
+        let found = pinning(&machine, flags).unwrap();
+        assert!(found.0 == verdict && found.1.starts_with(start), "{flags}: {found:?}");
+    }
+}
+
+#[test]
+fn shards_take_physical_cores_near_the_devices_first() {
+    let machine = Machine::two_sockets(1);
+    let chosen = |shards: usize| pinning(&machine, &format!("--shards {shards}")).map(|(_, text)| text);
+    assert_eq!(chosen(4).unwrap(), "4 shards on CPUs 8-11, metadata on CPU 31, 26 of 32 CPUs unused");
+    assert!(chosen(9).unwrap().starts_with("9 shards on CPUs 0-1,8-14,"));
+    assert!(chosen(17).unwrap().starts_with("17 shards on CPUs 0-14,24-25,"));
+    assert_eq!(chosen(32).unwrap(), "32 shards on CPUs 0-31, metadata on CPU 31 (shared with a shard)");
+    assert!(chosen(33).unwrap_err().contains("may use only CPUs 0-31"));
+    let from_file = |flags: &[&str], file: &str| {
+        Cli::parse_from([&["corelog"], flags].concat()).serve.settings(Some(file.as_bytes()))
+    };
+    assert!(from_file(&["--shards", "2"], "cores = \"0\"").unwrap().cores.is_none());
+    assert!(from_file(&[], "cores = \"0\"\nshards = 2").unwrap_err().contains("Both cores and shards"));
 }

@@ -36,7 +36,7 @@ impl TuningPlan {
             }
             wanted => CorePlan::new(&topology, wanted, settings.metadata_cores.as_deref())?,
         };
-        notes.extend(cpus::fit_shards(host, &topology, settings, &mut cores));
+        notes.extend(cpus::fit_shards(host, &topology, settings, &mut cores)?);
         let hardware = vec![format!(
             "CPUs {} (physical cores: {}, NUMA nodes: {})",
             CoreList(&host.permitted_cpus),
@@ -54,15 +54,6 @@ impl TuningPlan {
             plan.notes.push("irqbalance will move the IRQs again; run: systemctl disable --now irqbalance".to_owned());
         }
         Ok(plan)
-    }
-
-    /// Returns the broker flags that select the planned cores.
-    pub(crate) fn flags(&self) -> String {
-        let CorePlan { shards, metadata } = &self.cores;
-        match shards.is_empty() {
-            true => format!("--metadata-cores {metadata}"),
-            false => format!("--cores {} --metadata-cores {metadata}", CoreList(shards)),
-        }
     }
 
     fn add_nic(&mut self, host: &Host, nic: &Device) {

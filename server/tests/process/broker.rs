@@ -173,7 +173,7 @@ pub(crate) fn terminate(child: &Child) {
     signal(child, "-TERM");
 }
 
-fn signal(child: &Child, flag: &str) {
+pub(crate) fn signal(child: &Child, flag: &str) {
     let sent = Command::new("kill").args([flag, &child.id().to_string()]).status().expect("the kill command runs");
     assert!(sent.success(), "a child process exists until it is reaped");
 }

@@ -283,13 +283,10 @@ fn killed_leader_rejoins_with_empty_disk() {
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
     cluster.await_status(1, "the ISR to shrink", |status| {
-        status["under_replicated"] == 1 && status["nodes"][0]["state"] == "fenced"
+        status["under_replicated"] == 1 && status["nodes"][0]["state"] == "down"
     });
     let table = cluster.cluster_command(1, &["status"]).expect("a table");
-    assert!(
-        table.contains("under-replicated 1, under min ISR 0, leaderless 0") && table.contains("[0, 1, 2]"),
-        "{table}"
-    );
+    assert!(table.contains("under-replicated 1, below min ISR 0, offline 0") && table.contains("[0, 1, 2]"), "{table}");
     let is_unresponsive =
         || cluster.cluster_command(1, &["status", "--json"]).is_ok_and(|it| it.contains("\"metadata_lag\":null"));
     await_some("an unresponsive voter", || is_unresponsive().then_some(()));

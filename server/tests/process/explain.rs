@@ -53,8 +53,11 @@ fn normalized(output: &str) -> String {
 #[track_caller]
 fn expect(cli: &Cli, name: &str, words: &str, cause: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/process/explain/{name}.txt"));
-    let arguments =
-        if words.starts_with("explain") { format!("{words} --commit-interval 300ms") } else { words.to_owned() };
+    let arguments = match words.starts_with("explain") {
+        true if words.contains("--stuck-after") => format!("{words} --commit-interval 300ms"),
+        true => format!("{words} --commit-interval 300ms --stuck-after 300ms"),
+        false => words.to_owned(),
+    };
     let (is_update, deadline) = (std::env::var_os("UPDATE_GOLDEN").is_some(), Instant::now() + Duration::from_secs(60));
     let mut golden = if is_update { String::new() } else { fs::read_to_string(&path).expect("the golden text exists") };
     loop {
@@ -128,11 +131,15 @@ fn problems_of_groups() {
     expect(cli, "no-members", "explain reports", "no_members");
     let stuck = expect(cli, "member-stuck", "explain billing", "member_stuck");
     assert_eq!(follow(cli, &stuck, 0, "").lines().count(), 1);
+    expect(cli, "no-recent-commit", "explain billing --stuck-after 10m", "no_recent_commit");
     expect(cli, "rebalance-stuck", "explain search", "rebalance_stuck");
     expect(cli, "idle-members", "explain mail", "idle_members");
     let deleted = expect(cli, "offsets-deleted", "explain audit", "offsets_deleted");
     follow(cli, &deleted, 0, "--yes");
-    assert_eq!(cli.json("explain audit --commit-interval 100ms")["findings"][0]["cause"], "no_members");
+    assert_eq!(
+        cli.json("explain audit --commit-interval 100ms --stuck-after 100ms")["findings"][0]["cause"],
+        "no_members"
+    );
 
     let (analytics, backfill, is_done) = (
         Member::join(stage, "analytics", "clicks"),
@@ -173,6 +180,7 @@ fn problems_of_transactions_and_names() {
     commit_offset(stage, "accounting", "payments", 10);
     let hanging = expect(cli, "hanging-transaction", "explain payments-0", "hanging_transaction");
     let long = expect(cli, "long-transaction", "explain refunds-0", "long_transaction");
+    expect(cli, "open-transaction", "explain refunds-0 --stuck-after 10m", "open_transaction");
     expect(cli, "group-blocked-by-transaction", "explain accounting", "group_blocked_by_transaction");
     follow(cli, &hanging, 0, "--yes");
     follow(cli, &long, 1, "--yes");
@@ -207,6 +215,19 @@ fn a_full_disk() {
     expect(cli, "disk-full", "explain 0", "disk_full");
     expect(cli, "leader-cannot-write", "explain orders-0", "leader_cannot_write");
     cli.run("cluster health").expect_status(3);
+}
+
+#[test]
+fn every_command_names_a_wrong_advertised_address() {
+    let folder = Folder::new("explain-advertised");
+    let broker = single_broker(&folder, &[["--advertise", "127.0.0.1:1"]]);
+    let cli = &Cli::new(broker.address);
+    expect(cli, "wrong-advertised-address", "explain", "node_unreachable");
+    let [status, health] =
+        ["cluster status", "cluster health"].map(|words| cli.run(words).expect_status(3).stdout.clone());
+    assert!(health.starts_with("The cluster is not healthy: 1 node is unreachable."), "{health}");
+    assert!(status.ends_with(&health) && status.contains("  unreachable  127.0.0.1:1 "), "{status}");
+    assert!(broker.log().contains("(advertised as 127.0.0.1:1)"));
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod cluster;
 mod cluster_commands;
 mod commands;
 mod configuration;
+mod consume;
 mod dev;
 mod disk_faults;
 mod explain;

@@ -116,20 +116,21 @@ fn status_reports_health_in_its_exit_status() {
     cluster
         .await_status(0, "no lag", |status| status["nodes"].as_array().is_some_and(|all| all.iter().all(has_no_lag)));
     let (code, table) = cluster.status(0);
-    assert!(code == Some(0) && table.contains("The cluster is healthy."), "{table}");
+    assert!(code == Some(0) && table.contains("The cluster is healthy: 3 nodes are up"), "{table}");
 
     // A replica that is being added does not make its partition under-replicated.
     cluster.kill(2);
-    cluster.await_status(0, "a fenced node", |status| status["nodes"][2]["state"] == "fenced");
+    cluster.await_status(0, "a node that is down", |status| status["nodes"][2]["state"] == "down");
     cluster.reassign(&[0, 2]);
     let (code, table) = cluster.status(0);
-    assert!(code == Some(3) && table.contains("NOT healthy: node 2 is fenced."), "{table}");
+    assert!(code == Some(3) && table.contains("not healthy: 1 node is down."), "{table}");
     assert!(table.contains("under-replicated 0") && table.contains("Reassignments in progress: 1"), "{table}");
 
     // Without a controller, the metadata still lists node 1 as unfenced.
     cluster.kill(1);
     let (code, table) = cluster.status(0);
-    assert!(code == Some(3) && table.contains("no controller is reachable; node 1 is unreachable"), "{table}");
+    assert!(code == Some(3) && table.contains("not healthy: no controller is active"), "{table}");
+    assert!(table.contains("2 nodes are down"), "{table}");
 }
 
 #[test]

@@ -100,3 +100,41 @@ fn invalid_flags_are_rejected_with_a_remedy() {
     assert_contains_all(&with(&["--config", "/nowhere/at/all.toml"]), &["/nowhere/at/all.toml"]);
     assert_contains_all(&with(&["--metadata-cores", "99999"]), &["99999"]);
 }
+
+#[test]
+fn a_wildcard_listener_gets_both_remedies_at_once() {
+    let folder = Folder::new("wildcard");
+    let output = command(&folder).args(["--listen", "0.0.0.0:0"]).output().expect("the broker's binary runs");
+    assert_contains_all(&String::from_utf8_lossy(&output.stderr), &["--advertise", "--insecure"]);
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the second broker logs to a file")]
+fn a_second_broker_names_the_first_and_stops_at_once() {
+    let folder = Folder::new("second-broker");
+    let first = Broker::start(&folder, "").expect("the broker starts");
+    let log = fs::File::create(folder.path("second")).expect("the folder is writable");
+    let mut second = command(&folder)
+        .args(["--listen", "127.0.0.1:0", "--http", "off"])
+        .stderr(log)
+        .spawn()
+        .expect("the binary runs");
+    let expected = format!("the data directory {} is in use by process {};", folder.data().display(), first.id());
+    await_some("the warning", || fs::read_to_string(folder.path("second")).ok().filter(|log| log.contains(&expected)));
+    crate::broker::terminate(&second);
+    assert_eq!(
+        second.wait().expect("the process ends").code(),
+        None,
+        "the signal ends it, and not the end of its wait"
+    );
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the test is a client")]
+fn tls_on_a_plaintext_port_is_recognized() {
+    let folder = Folder::new("tls-on-plaintext");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let mut stream = std::net::TcpStream::connect(broker.address).expect("the broker listens");
+    std::io::Write::write_all(&mut stream, &[0x16, 3, 1, 1, 5, 1]).expect("the broker reads");
+    broker.await_log("this looks like TLS");
+}

@@ -147,7 +147,8 @@ pub enum OpenMode {
 pub struct DiskSpace {
     /// Identifies the filesystem: equal for all paths on the same filesystem.
     pub id: u64,
-    /// Total size of the filesystem in bytes.
+    /// Size of the filesystem in bytes, without the free blocks that are reserved for root. The used share of this size
+    /// is the one that `df` shows.
     pub bytes: u64,
     /// Free bytes available to this process.
     pub bytes_available: u64,

@@ -321,7 +321,7 @@ pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
     let bytes = |blocks| if stat.f_blocks == 0 { UNREPORTED_DISK_BYTES } else { blocks * stat.f_frsize };
     Ok(DiskSpace {
         id: stat.f_fsid,
-        bytes: bytes(stat.f_blocks),
+        bytes: bytes(stat.f_blocks.saturating_sub(stat.f_bfree.saturating_sub(stat.f_bavail))),
         bytes_available: bytes(stat.f_bavail),
         // A filesystem without an inode limit reports zero inodes.
         files_available: if stat.f_files == 0 { u64::MAX } else { stat.f_favail },

@@ -61,6 +61,8 @@ pub struct GroupPartitionLag {
     pub partition: i32,
     /// The committed offset, or the start offset of a share group.
     pub committed: Option<i64>,
+    /// The time since the group last committed here or changed its members. `None` if that is unknown.
+    pub idle_ms: Option<u64>,
     /// The backlog, or the Kafka error code that tells why it is unknown.
     pub backlog: Result<Backlog, i16>,
 }
@@ -152,11 +154,18 @@ pub(super) async fn measure(
     }
     let mut answers = ask_leaders(core, &origins, unresponsive).await.into_iter();
     let mut progress = progress.into_iter();
+    let now_ms = core.io().wall_clock_ms();
     let mut lag_of = |position: &Position| {
         let (committed, completed, asked) = progress.next().expect("every partition has an entry");
         let leader = asked.and_then(|()| answers.next().expect("every origin has a result"));
         let backlog = leader.map(|leader| Backlog::new(leader, committed.is_some(), completed));
-        GroupPartitionLag { partition: position.partition, committed, backlog: backlog.map_err(ErrorCode::code) }
+        let idle_ms = position.active_at_ms.map(|at| now_ms.saturating_sub(at).max(0) as u64);
+        GroupPartitionLag {
+            partition: position.partition,
+            committed,
+            idle_ms,
+            backlog: backlog.map_err(ErrorCode::code),
+        }
     };
     Ok(groups.iter().map(|group| group.partitions.iter().map(&mut lag_of).collect()).collect())
 }

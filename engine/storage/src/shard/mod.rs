@@ -729,6 +729,9 @@ impl Shard {
         self.fetch_sessions.borrow().sample_limits(self.context.io.now());
         self.shares.sample_limits();
         stats.journal.files.set(self.context.journal.files_in_use() as i64);
+        self.scrubber.count_corruption();
+        stats.rejects_writes.set(i64::from(self.health.is_full_or_failed() || self.store.data_dirs.are_full()));
+        stats.has_disk_failure.set(i64::from(self.context.failure.is_set()));
         stats.is_unready.set(i64::from(
             !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),
         ));

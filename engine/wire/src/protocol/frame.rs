@@ -24,6 +24,13 @@ pub enum FrameError {
     },
 }
 
+impl FrameError {
+    /// Returns true if the length prefix is the start of a TLS handshake record (RFC 8446, section 5.1).
+    pub fn looks_like_tls(self) -> bool {
+        matches!(self, FrameError::TooLarge { size, .. } if size >> 16 == 0x1603)
+    }
+}
+
 /// Returns the declared size of the first frame in `buffer`, excluding the prefix, or `None` if the prefix is
 /// incomplete. The body need not have arrived yet.
 #[inline]

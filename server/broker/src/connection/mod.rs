@@ -223,6 +223,9 @@ impl Connection {
                 tracing::trace!(peer = %self.client.peer, "connection closed")
             }
             CloseReason::Rejected(error) => self.warn_closed(&error.to_string()),
+            CloseReason::Frame(error) if error.looks_like_tls() => self.warn_closed(
+                "this looks like TLS, but the listener does not use TLS; correct the client's security.protocol or port",
+            ),
             CloseReason::Frame(error) => self.warn_closed(&error.to_string()),
             CloseReason::ExceedsMemory { size, max } => self.warn_closed(&format!(
                 "a request of {size} bytes cannot fit into this broker's memory, which allows {max} bytes; raise \

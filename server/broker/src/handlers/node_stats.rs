@@ -1,4 +1,4 @@
-//! The handler of CorelogNodeStats, the API that `corelog top` and `corelog client list` use.
+//! The handler of CorelogNodeStats, the API that `corelog top`, `corelog client list` and loadgen use.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::handlers::access::allows;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::response_memory::wait_for_memory;
 use crate::security::authorizer::{Operation, Resource};
-use crate::stats::node::{core_reports, dir_reports, latencies};
+use crate::stats::node::{core_reports, dir_reports, disk_reports, latencies, storage_faults};
 use crate::stats::ranking::Ranking;
 use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, TopicReport};
 
@@ -72,18 +72,19 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
     let mut report = NodeStats {
         node_id: node.node_id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        io_backend: io.stats().io_backend().to_owned(),
         start_time_ms: shared.start_time_ms.get().copied().unwrap_or(0),
         clock_ms: asked_at.0 / 1_000_000,
         cores: core_reports(&cores, &shared.cpus, node.shards),
         dirs: dir_reports(&cores, &node.data_dirs, &dir_bytes),
+        disks: disk_reports(&cores),
         produce_latency: latencies(cores.iter().map(|core| &core.requests.produce)),
         fetch_latency: latencies(cores.iter().map(|core| &core.requests.fetch)),
         other_latency: latencies(cores.iter().map(|core| &core.requests.other)),
         clients: clients.into_iter().map(|(_, client)| client).collect(),
         omitted_clients,
         unresponsive_cores,
-        // A shard with stale metadata is unready too, which is no fault of its disks.
-        rejects_writes: !broker.core.has_stale_metadata() && cores.iter().any(|core| core.is_unready.get() != 0),
+        faults: storage_faults(&cores, &node.data_dirs),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

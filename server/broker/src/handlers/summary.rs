@@ -8,6 +8,7 @@ use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
 use engine::protocol::ApiError;
 use engine::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
+use engine::stats::groups::TopicLag;
 use serde::Serialize;
 
 use super::cluster::authorize_cluster;
@@ -64,6 +65,7 @@ impl Summarizer<'_> {
         match &request {
             R::Totals | R::Topics(_) | R::AddingReplicas(_) | R::LaggingGroups { .. } => {}
             R::LagHistory(group) => self.authorize(Resource::Group(group))?,
+            R::TopicGroups { topic, .. } => self.authorize(Resource::Topic(topic))?,
             R::TopicUsage(_) | R::RemoteBytes(_) | R::Usage { .. } | R::Traffic { .. } | R::Events { .. } => {
                 authorize_cluster(broker, self.context, Operation::Describe)?;
             }
@@ -87,15 +89,14 @@ impl Summarizer<'_> {
             R::Usage { with_cores } => {
                 let mut usage = NodeUsage::clone(&*shared.traffic_history.with(io, |it| it.usage.clone()).await);
                 usage.cores.retain(|_| with_cores);
-                // A shard with stale metadata is unready too, which is no fault of its disks.
-                usage.rejects_writes &= !broker.core.has_stale_metadata();
                 json(&usage)
             }
             R::Traffic { window_s } => {
                 let (now_ms, window_ms) = (io.wall_clock_ms(), i64::from(window_s) * 1000);
                 json(&shared.traffic_history.with(io, |it| it.window(now_ms, window_ms)).await)
             }
-            R::LaggingGroups { order, limit } => json(&self.lagging_groups(order, limit.min(MAX_ROWS)).await),
+            R::LaggingGroups { order, limit } => json(&self.groups(None, order, limit).await),
+            R::TopicGroups { topic, limit } => json(&self.groups(Some(&topic), LagOrder::Records, limit).await),
             R::LagHistory(group) => {
                 json(&shared.lag_history.with(io, |it| it.of_group(&group, |topic| self.sees_topic(topic))).await)
             }
@@ -123,9 +124,13 @@ impl Summarizer<'_> {
             self.yield_budget.spend(1 + states.len() / PARTITIONS_PER_COST).await;
             for state in states {
                 counts.partitions += 1;
-                counts.leaderless += usize::from(image.is_fenced(state.leader));
-                counts.under_replicated += usize::from(state.is_under_replicated());
-                counts.under_min_isr += usize::from(state.isr.len() < state.effective_min_isr(min_isr));
+                if image.is_fenced(state.leader) {
+                    counts.leaderless += 1;
+                } else if state.isr.len() < state.effective_min_isr(min_isr) {
+                    counts.under_min_isr += 1;
+                } else {
+                    counts.under_replicated += usize::from(state.is_under_replicated());
+                }
             }
         }
     }
@@ -232,15 +237,20 @@ impl Summarizer<'_> {
         sizes
     }
 
-    async fn lagging_groups(&self, order: LagOrder, limit: usize) -> Vec<LaggingGroup> {
+    /// Returns the groups of `topic` with their lag in it, or else the groups that are behind in any topic.
+    async fn groups(&self, topic: Option<&str>, order: LagOrder, limit: usize) -> Vec<LaggingGroup> {
         let samples = Vec::from_iter(self.broker.config.shared.core_stats().iter().map(|core| core.groups.load()));
-        let mut ranking = Ranking::new(limit);
+        let mut ranking = Ranking::new(limit.min(MAX_ROWS));
         for group in samples.iter().flat_map(|it| it.iter()) {
             self.yield_budget.spend(1 + group.topics.len() / 2).await;
-            let visible = group.topics.iter().filter(|it| it.records > 0 && self.sees_topic(&it.topic));
+            let is_wanted = |it: &&TopicLag| {
+                topic.map_or_else(|| it.records > 0 && self.sees_topic(&it.topic), |name| it.topic == name)
+            };
+            let mut visible = group.topics.iter().filter(is_wanted).peekable();
+            let is_listed = visible.peek().is_some();
             let (lag, age_ms) =
                 visible.fold((0u64, 0), |(lag, age), it| (lag.saturating_add(it.records), it.age_ms.max(age)));
-            if lag > 0 && self.sees(Resource::Group(&group.id)) {
+            if is_listed && self.sees(Resource::Group(&group.id)) {
                 ranking.add(order.measure(lag, age_ms) as f64, (group, lag, age_ms));
             }
         }

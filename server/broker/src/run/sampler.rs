@@ -15,7 +15,7 @@ use engine::stats::{CoreStats, Histogram};
 use crate::broker::BrokerConfig;
 use crate::http_memory::Charge;
 use crate::stats::history::INTERVAL_MS;
-use crate::stats::node::{core_reports, dir_reports, latencies};
+use crate::stats::node::{core_reports, dir_reports, latencies, storage_faults};
 use crate::stats::report::{CoreReport, DirReport, Latencies, Traffic};
 use crate::stats::summary::{CoreUsage, DirUsage, NodeUsage, Rates, StageTime, TrafficPoint};
 
@@ -116,7 +116,7 @@ impl Sampler {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             io_backend: cores.first().map(|core| core.io_backend().to_owned()).unwrap_or_default(),
             start_time_ms: self.config.shared.start_time_ms.get().copied().unwrap_or(0),
-            rejects_writes: cores.iter().any(|core| core.is_unready.get() != 0),
+            faults: storage_faults(cores, &self.config.node.data_dirs),
             ..now.usage(earlier(RATE_INTERVALS), earlier(DURATION_INTERVALS))
         };
         let mut history = self.config.shared.traffic_history.lock();

@@ -19,6 +19,7 @@ pub mod preauth;
 pub mod principal;
 pub mod sasl;
 pub mod scope;
-pub mod stores;
 pub mod tls;
 pub mod tokens;
+
+pub use credentials::stores;

@@ -1,12 +1,10 @@
 //! Per-listener config lookup: `listener.name.NAME.KEY` first, then the unprefixed key, then the default.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use credentials::properties::Configs;
+use credentials::stores::StoreConfigs;
 use engine::metadata::configs::broker_configs::{default_of, listener_prefix};
-
-/// Validated config values, keyed by their Kafka names.
-pub type Configs = BTreeMap<String, String>;
 
 /// A view of the configs that resolves names for one listener or SASL mechanism, falling back to less specific keys.
 #[derive(Clone)]
@@ -79,6 +77,16 @@ impl<'c> Scope<'c> {
     /// Returns true if config `name` is `true`, ignoring case.
     pub fn boolean(&self, name: &str) -> bool {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
+    }
+}
+
+impl StoreConfigs for Scope<'_> {
+    fn text(&self, name: &str) -> Option<&str> {
+        Scope::text(self, name)
+    }
+
+    fn level_with(&self, names: &[&str]) -> Option<Self> {
+        Scope::level_with(self, names)
     }
 }
 

@@ -6,12 +6,13 @@
 
 #[cfg(test)]
 mod tests;
-mod trust;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+pub use credentials::client::tls_config as client_config;
+use credentials::trust;
 use engine::io::describe_tls_error;
 use engine::link::trust::Trust;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -20,7 +21,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::principal;
@@ -270,28 +271,6 @@ pub fn install_node_stores(stores: Stores, trust: &Trust) -> Result<(), String> 
     // All peers are Corelog nodes, so older TLS versions are not needed.
     let configs = Configs::from([("ssl.enabled.protocols".to_owned(), "TLSv1.3".to_owned())]);
     build(stores, &peer_auth, &Scope::global(&configs)).map(|loaded| loaded.publish(&peer_auth))
-}
-
-/// Builds a TLS client configuration. It verifies servers with the truststore, or else the system's CAs, and presents
-/// the keystore's certificate if there is one.
-///
-/// # Errors
-/// If the stores are unusable.
-pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?;
-    let trusted = stores.server_cas()?;
-    let builder = if stores.trusted.is_some() {
-        builder.dangerous().with_custom_certificate_verifier(trust::server_verifier(&trusted)?)
-    } else {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(trusted);
-        builder.with_root_certificates(roots)
-    };
-    Ok(match stores.keys {
-        Some(_) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(stores.certified_key()?))),
-        None => builder.with_no_client_auth(),
-    })
 }
 
 fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<LoadedTls, String> {

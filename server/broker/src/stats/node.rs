@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Histogram};
+use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 
-use super::report::{CoreReport, DirReport, Latencies};
+use super::report::{CoreReport, DirReport, DiskReport, Latencies, StorageFaults};
 
 /// Returns a report for each of `cores`. The first `shards` of them are shards.
 pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usize) -> Vec<CoreReport> {
@@ -26,6 +26,8 @@ pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usi
             response_bytes: sum(|api| &api.response_bytes),
             routed_locally: stats.routing.local.get(),
             routed_remotely: stats.routing.remote.get(),
+            appended_bytes: stats.journal.appended_bytes.get() + stats.journal.bypassed_bytes.get(),
+            throttled_us: stats.connections.throttled_ns.get() / 1_000,
         }
     };
     cores.iter().enumerate().map(report).collect()
@@ -56,6 +58,41 @@ pub(crate) fn dir_reports(
         }
     };
     paths.into_iter().enumerate().map(report).collect()
+}
+
+/// Returns a report for each filesystem to which one of `cores` writes.
+pub(crate) fn disk_reports(cores: &[Arc<CoreStats>]) -> Vec<DiskReport> {
+    let mut reports = BTreeMap::new();
+    for (filesystem, disk) in cores.iter().flat_map(|core| core.dirs.disks()) {
+        let new = || DiskReport { path: disk.dir.to_string_lossy().into_owned(), ..DiskReport::default() };
+        let report = reports.entry(filesystem).or_insert_with(new);
+        report.written_bytes += disk.written_bytes.get();
+        report.durable_writes += disk.durable_writes.get();
+        report.durable_bytes += disk.durable_bytes.get();
+        report.durable_us += disk.durable_ns.get() / 1_000;
+        report.unloaded_us += disk.unloaded_ns.get() / 1_000;
+        report.busy_us.push(disk.busy_ns.get() / 1_000);
+    }
+    reports.into_values().collect()
+}
+
+/// Returns the problems of the storage of `cores`.
+pub(crate) fn storage_faults(cores: &[Arc<CoreStats>], data_dirs: &[PathBuf]) -> StorageFaults {
+    let sum = |gauge: fn(&CoreStats) -> &Gauge| cores.iter().map(|core| gauge(core).get().max(0) as u64).sum::<u64>();
+    let full = cores.first().map(|core| core.dirs.full()).unwrap_or_default();
+    let full_for = |reason| {
+        let dirs = data_dirs.iter().enumerate().filter(|(index, _)| full.get(index) == Some(&reason));
+        dirs.map(|(_, dir)| dir.to_string_lossy().into_owned()).collect()
+    };
+    StorageFaults {
+        rejects_writes: sum(|core| &core.rejects_writes) > 0,
+        has_disk_failure: sum(|core| &core.has_disk_failure) > 0,
+        full_dirs: full_for(FullReason::Disk),
+        dirs_at_max_disk: full_for(FullReason::MaxDisk),
+        is_copy_paused: sum(|core| &core.dirs.is_copy_paused) > 0,
+        corrupt_ranges: sum(|core| &core.housekeeping.corrupt_ranges),
+        stalled_uploads: sum(|core| &core.remote.stalled_partitions),
+    }
 }
 
 /// Returns the sum of `histograms`.

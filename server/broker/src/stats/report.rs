@@ -28,6 +28,8 @@ pub struct NodeStats {
     pub node_id: i32,
     /// The release of Corelog.
     pub version: String,
+    /// The kernel interface of the cores: `io_uring` or `epoll`.
+    pub io_backend: String,
     /// The Unix time in milliseconds at which the broker began to serve. A change means that the counters were reset.
     pub start_time_ms: i64,
     /// The time of the report on the broker's monotonic clock, in milliseconds.
@@ -36,6 +38,8 @@ pub struct NodeStats {
     pub cores: Vec<CoreReport>,
     /// The data directories in the configured order, then any separate journal directories.
     pub dirs: Vec<DirReport>,
+    /// The filesystems that hold those directories.
+    pub disks: Vec<DiskReport>,
     /// The topics with a replica on this broker that the caller may describe, highest recent traffic first.
     pub topics: Vec<TopicReport>,
     /// The number of further such topics.
@@ -52,8 +56,29 @@ pub struct NodeStats {
     pub omitted_clients: usize,
     /// The cores that did not answer in time. Their connections are missing.
     pub unresponsive_cores: Vec<usize>,
-    /// True if a shard rejects all produce requests, because its disks are full or failing.
+    /// The problems of the broker's storage.
+    pub faults: StorageFaults,
+}
+
+/// The problems of a broker's storage. The default is that there are none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct StorageFaults {
+    /// True if a shard rejects all produce requests, because its disks are full or have failed.
     pub rejects_writes: bool,
+    /// True if a shard has stopped acknowledging records after an I/O error.
+    pub has_disk_failure: bool,
+    /// The data directories that reject records, because their filesystem is full.
+    pub full_dirs: Vec<String>,
+    /// The data directories that reject records because of `--max-disk`.
+    pub dirs_at_max_disk: Vec<String>,
+    /// True if `--max-disk` pauses the copying of a new replica to this broker.
+    pub is_copy_paused: bool,
+    /// The ranges of records with wrong checksums that no other replica could repair.
+    pub corrupt_ranges: u64,
+    /// The partitions whose uploads to the remote store fail or are frozen.
+    pub stalled_uploads: u64,
 }
 
 /// The statistics of one core.
@@ -86,6 +111,10 @@ pub struct CoreReport {
     pub routed_locally: u64,
     /// The produced batches and shard requests that went to another core.
     pub routed_remotely: u64,
+    /// The size of the batches that the core has appended to its replicas, as a leader or a follower.
+    pub appended_bytes: u64,
+    /// The total time for which quotas have stopped the core's connections from being read, in microseconds.
+    pub throttled_us: u64,
 }
 
 /// The statistics of one data or journal directory.
@@ -102,6 +131,26 @@ pub struct DirReport {
     pub used_bytes: Option<u64>,
     /// The time to write and flush the journals in this directory. `None` if it has no journal.
     pub flush_latency: Option<Latencies>,
+}
+
+/// The writes of all shards to one filesystem. A *durable write* is one for which producers wait.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskReport {
+    /// A directory of the broker on this filesystem.
+    pub path: String,
+    /// The size of all writes of records, including those in the background.
+    pub written_bytes: u64,
+    /// The number of durable writes.
+    pub durable_writes: u64,
+    /// The size of the durable writes.
+    pub durable_bytes: u64,
+    /// The sum of the durations of the durable writes, in microseconds.
+    pub durable_us: u64,
+    /// The time that the same writes would take on an idle device, judged by its fastest writes, in microseconds.
+    pub unloaded_us: u64,
+    /// For each shard that uses the filesystem, the time in which it had a durable write in flight, in microseconds.
+    pub busy_us: Vec<u64>,
 }
 
 /// The statistics of one topic on one broker.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::report::Latencies;
+use super::report::{Latencies, StorageFaults};
 
 /// The most topics or groups in a request or a response.
 pub const MAX_ROWS: usize = 500;
@@ -44,6 +44,13 @@ pub enum SummaryRequest {
         /// The most groups in the response.
         limit: usize,
     },
+    /// The groups that this broker coordinates and that read a topic, as [`LaggingGroup`]s with their lag in it.
+    TopicGroups {
+        /// The name of the topic.
+        topic: String,
+        /// The most groups in the response, which has those with the highest lag.
+        limit: usize,
+    },
     /// The [`LagPoint`]s of a group that this broker coordinates.
     LagHistory(String),
     /// The [`Event`]s after this time, oldest first. Needs Describe on the cluster.
@@ -53,7 +60,7 @@ pub enum SummaryRequest {
     },
 }
 
-/// Counts of partitions.
+/// Counts of partitions. A partition counts only under its worst condition: leaderless, then under min ISR.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
 pub struct PartitionCounts {
@@ -161,6 +168,12 @@ pub struct TopicUsage {
     pub disk_bytes: u64,
     /// The recent traffic of producers and consumers together.
     pub bytes_per_s: f64,
+    /// The recent traffic of producers.
+    pub bytes_in_per_s: f64,
+    /// The records of that traffic.
+    pub records_in_per_s: f64,
+    /// The recent traffic of consumers.
+    pub bytes_out_per_s: f64,
 }
 
 /// The load of a broker. Rates cover the last few seconds, and durations the last minute.
@@ -181,8 +194,8 @@ pub struct NodeUsage {
     pub max_busy_share: f64,
     /// The cores that have stopped running their tasks.
     pub stalled_cores: Vec<usize>,
-    /// True if a shard rejects all produce requests, because its disks are full or failing.
-    pub rejects_writes: bool,
+    /// The problems of the broker's storage.
+    pub faults: StorageFaults,
     /// The latency of Produce requests.
     pub produce_latency: Latencies,
     /// The time that Produce requests spend in each stage.
@@ -302,7 +315,7 @@ impl LagOrder {
     }
 }
 
-/// A group that was behind when its coordinator last measured it.
+/// A group with its lag, as its coordinator last measured it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
 pub struct LaggingGroup {

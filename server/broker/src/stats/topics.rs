@@ -105,6 +105,8 @@ struct TopicEntry {
     /// The traffic since the topic got counters of its own.
     series: Option<Box<Traffic>>,
     rate: RecentRate,
+    /// The rates of the produced bytes, the produced records and the consumed bytes.
+    parts: [RecentRate; 3],
 }
 
 /// A partition that this broker leads.
@@ -157,6 +159,7 @@ impl TopicTable {
             total: Traffic::default(),
             series: None,
             rate: RecentRate::new(now),
+            parts: [RecentRate::new(now); 3],
         });
         if let Some(before) = before {
             entry.replicas -= 1;
@@ -230,8 +233,15 @@ impl TopicTable {
 
     /// Returns the size and the recent traffic of a topic that has a replica on this broker.
     pub(crate) fn usage(&mut self, topic: Uuid, now: Instant) -> Option<TopicUsage> {
-        let TopicEntry { size_bytes, total, rate, .. } = self.topics.get_mut(&topic)?;
-        Some(TopicUsage { disk_bytes: *size_bytes, bytes_per_s: rate.read(now, total.bytes_in + total.bytes_out) })
+        let TopicEntry { size_bytes, total, rate, parts: [bytes_in, records_in, bytes_out], .. } =
+            self.topics.get_mut(&topic)?;
+        Some(TopicUsage {
+            disk_bytes: *size_bytes,
+            bytes_per_s: rate.read(now, total.bytes_in + total.bytes_out),
+            bytes_in_per_s: bytes_in.read(now, total.bytes_in),
+            records_in_per_s: records_in.read(now, total.records_in),
+            bytes_out_per_s: bytes_out.read(now, total.bytes_out),
+        })
     }
 
     /// Returns the record bytes of each topic.

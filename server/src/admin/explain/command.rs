@@ -62,6 +62,7 @@ pub(crate) enum Command {
     AbortTransaction(String),
     AbortProducer(TopicPartition, i64),
     FindHanging(String),
+    RemoteStatus,
 }
 
 impl Command {
@@ -142,6 +143,7 @@ impl Command {
             }
             Command::AbortTransaction(id) => parts!("txn abort", id),
             Command::AbortProducer(id, producer) => parts!("txn abort"; "--partition" = id, "--producer-id" = producer),
+            Command::RemoteStatus => parts!("remote status"),
             Command::FindHanging(topic) => parts!("txn list"; "--hanging" = "", "--topic" = topic),
         }
     }

@@ -2,14 +2,14 @@
 
 use super::command::Subject;
 use super::facts::{Facts, NodeState};
-use super::finding::{Cause, Explanation, Finding};
+use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
 use super::{groups, nodes, partitions};
 use crate::admin::units::count;
 
 /// Explains `subject`. `facts` has exactly the partitions and groups that matter for it.
-pub(super) fn diagnose(facts: &Facts, subject: &Subject) -> Explanation {
+pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanation {
     let of_partitions = || Finding::merge(partitions::all(facts).flat_map(|it| it.diagnose()));
     let of_groups = || facts.groups.iter().flat_map(|group| groups::diagnose(facts, group));
     let mut findings = Vec::from_iter(nodes::no_quorum(facts));
@@ -25,14 +25,25 @@ pub(super) fn diagnose(facts: &Facts, subject: &Subject) -> Explanation {
         }
     }
     let has_notices = !findings.is_empty();
-    Explanation::new(subject.clone(), findings, &facts.unknown, |problems| match problems {
+    let is_serving = findings.iter().all(|it| it.severity == Severity::Notice || it.cause.is_of_clients());
+    let has_bad_counts = facts.counts.is_some_and(|counts| !counts.is_healthy());
+    let mut explanation = Explanation::new(subject.clone(), findings, &facts.unknown, |problems| match problems {
+        _ if has_bad_counts => describe_unhealthy(facts, subject, problems),
+        1.. if is_serving && *subject == Subject::Cluster => {
+            format!(
+                "The nodes and partitions are healthy, but groups and transactions have {}.",
+                count(problems, "problem")
+            )
+        }
         0 if !facts.unknown.is_empty() => format!("No problem was found with {subject}, but some facts are missing."),
         0 if has_notices && *subject != Subject::Cluster => {
             format!("{} has no fault.", capitalized(&subject.to_string()))
         }
         0 => describe_healthy(facts, subject),
         _ => describe_unhealthy(facts, subject, problems),
-    })
+    });
+    explanation.healthy &= !has_bad_counts;
+    explanation
 }
 
 /// Returns true if the explanation of a whole cluster has another finding that covers `cause`.
@@ -46,7 +57,8 @@ fn is_reported_elsewhere(cause: Cause, has_quorum: bool) -> bool {
 }
 
 fn describe_healthy(facts: &Facts, subject: &Subject) -> String {
-    let (name, partitions) = (capitalized(&subject.to_string()), facts.partitions.len());
+    let name = capitalized(&subject.to_string());
+    let partitions = facts.counts.map_or(facts.partitions.len(), |counts| counts.partitions);
     let in_sync = |amount: usize, noun: &str| format!("{} in sync", count_is(amount, noun));
     let state = match subject {
         Subject::Cluster => {
@@ -78,9 +90,14 @@ fn describe_unhealthy(facts: &Facts, subject: &Subject, problems: usize) -> Stri
     let (name, mut clauses) = (capitalized(&subject.to_string()), Vec::new());
     if *subject == Subject::Cluster {
         clauses.extend(nodes::no_quorum(facts).map(|_| "no controller is active".to_owned()));
-        let down = facts.nodes.keys().filter(|id| facts.state(**id) == NodeState::Down).count();
-        clauses.extend((down > 0).then(|| format!("{} down", count_is(down, "node"))));
-        clauses.extend(Impact::of(partitions::all(facts)).clauses());
+        for state in [NodeState::Down, NodeState::Fenced, NodeState::Unreachable] {
+            let nodes = facts.nodes.keys().filter(|id| facts.state(**id) == state).count();
+            clauses.extend((nodes > 0).then(|| format!("{} {}", count_is(nodes, "node"), state.name())));
+        }
+        clauses.extend(match facts.counts {
+            Some(counts) => nodes::clauses([counts.leaderless, counts.under_min_isr, counts.under_replicated]),
+            None => Impact::of(partitions::all(facts)).clauses(),
+        });
     }
     match clauses.split_last() {
         None => format!("{name} has {}.", count(problems, "problem")),

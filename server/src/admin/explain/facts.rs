@@ -3,19 +3,41 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use corelog_broker::stats::report::StorageFaults;
+use corelog_broker::stats::summary::PartitionCounts;
 use engine::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
 use engine::coordinator::{CoordinatorKind, partition_of};
+use serde::Serialize;
 
 use crate::admin::groups::GroupDescription;
-use crate::admin::metadata::TopicPartition;
+use crate::admin::metadata::{BrokerInfo, TopicPartition};
+use crate::admin::quorum::Quorum;
 use crate::admin::transactions::OpenTransaction;
 
+/// The times from which a delay counts as a problem.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Thresholds {
+    /// The usual time between two commits of a consumer. A group that is behind is observed for this long.
+    pub commit_interval: Duration,
+    /// The time without progress after which a consumer, a transaction or a node counts as stuck or lost.
+    pub stuck_after: Duration,
+}
+
+impl Default for Thresholds {
+    /// A little more than Kafka's `auto.commit.interval.ms`, and twice its `max.poll.interval.ms`.
+    fn default() -> Thresholds {
+        Thresholds { commit_interval: Duration::from_secs(6), stuck_after: Duration::from_mins(10) }
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Facts {
+pub(in crate::admin) struct Facts {
     pub controller: Controller,
     pub nodes: BTreeMap<i32, NodeFacts>,
     /// The partitions that matter for the subject.
     pub partitions: BTreeMap<TopicPartition, PartitionFacts>,
+    /// The counts of all partitions, if those were not read one by one.
+    pub counts: Option<PartitionCounts>,
     /// The number of partitions of `__consumer_offsets`.
     pub group_partitions: usize,
     pub groups: Vec<GroupFacts>,
@@ -24,8 +46,7 @@ pub(super) struct Facts {
     pub balance: Option<BalanceReport>,
     /// The time between the earlier and the current state of replicas and groups.
     pub observed: Duration,
-    /// The longest time between two commits of a healthy consumer.
-    pub commit_interval: Duration,
+    pub thresholds: Thresholds,
     /// The wall-clock time in milliseconds since the Unix epoch.
     pub now_ms: i64,
     /// One sentence for each kind of fact that could not be read.
@@ -33,7 +54,7 @@ pub(super) struct Facts {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Controller {
+pub(in crate::admin) enum Controller {
     Active,
     /// No controller responds, so the metadata cannot change and does not show recent failures.
     Missing,
@@ -42,9 +63,10 @@ pub(super) enum Controller {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct NodeFacts {
+pub(in crate::admin) struct NodeFacts {
     /// The client address. `None` for a controller that is not a broker, and for a broker that is not registered.
     pub address: Option<String>,
+    pub rack: Option<String>,
     pub is_fenced: bool,
     /// True if the node responds to this client.
     pub is_reachable: bool,
@@ -55,32 +77,54 @@ pub(super) struct NodeFacts {
     pub is_voter: bool,
     /// True for a voter that runs on a new disk, which has no vote.
     pub has_lost_vote: bool,
-    /// True if the broker rejects all produce requests, because its disks are full or failing.
-    pub rejects_writes: bool,
+    pub faults: StorageFaults,
     pub stalled_cores: Vec<usize>,
     pub dirs: Vec<DirFacts>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct DirFacts {
+pub(in crate::admin) struct DirFacts {
     pub path: String,
     pub is_offline: bool,
     /// The free and the total bytes of the file system.
     pub space: Option<(i64, i64)>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NodeState {
+/// The state of a node, as all tools name it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum NodeState {
+    /// The node runs and takes part in the cluster.
     Up,
     /// The cluster considers the node up, but this client cannot reach it.
     Unreachable,
     /// The node runs, but the controller considers it down.
     Fenced,
+    /// Neither this client nor the controller can reach the node.
     Down,
 }
 
+impl NodeState {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            NodeState::Up => "up",
+            NodeState::Unreachable => "unreachable",
+            NodeState::Fenced => "fenced",
+            NodeState::Down => "down",
+        }
+    }
+}
+
+impl NodeFacts {
+    pub(in crate::admin) fn roles(&self) -> Vec<&'static str> {
+        let controller = if self.has_lost_vote { "controller(lost disk)" } else { "controller" };
+        self.address.iter().map(|_| "broker").chain(self.is_voter.then_some(controller)).collect()
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct PartitionFacts {
+pub(in crate::admin) struct PartitionFacts {
     pub leader: Option<i32>,
     /// The preferred leader comes first.
     pub replicas: Vec<i32>,
@@ -101,10 +145,12 @@ pub(super) struct PartitionFacts {
 
 /// One replica's log.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct LogFacts {
+pub(in crate::admin) struct LogFacts {
     pub size_bytes: i64,
     /// The size [`Facts::observed`] ago.
     pub earlier_size_bytes: Option<i64>,
+    /// The offset after the last record. Read only for the candidate of an unclean election.
+    pub end_offset: Option<i64>,
     /// The offsets by which the replica is behind the last high watermark that it received.
     pub offset_lag: i64,
     /// The limit on the replica's catching up by Kafka's throttle configs, in bytes per second.
@@ -112,7 +158,7 @@ pub(super) struct LogFacts {
 }
 
 #[derive(Debug)]
-pub(super) struct GroupFacts {
+pub(in crate::admin) struct GroupFacts {
     pub name: String,
     /// The reason is given if the coordinator does not respond.
     pub current: Result<GroupDescription, String>,
@@ -122,20 +168,20 @@ pub(super) struct GroupFacts {
 
 impl PartitionFacts {
     /// Returns the smallest ISR with which the partition accepts `acks=all`. It never exceeds the number of replicas.
-    pub(super) fn effective_min_isr(&self) -> Option<usize> {
+    pub(in crate::admin) fn effective_min_isr(&self) -> Option<usize> {
         Some(self.min_isr?.min(self.replicas.len() - if self.keeps_min_isr { self.adding.len() } else { 0 }))
     }
 
-    pub(super) fn is_below_min_isr(&self) -> bool {
+    pub(in crate::admin) fn is_below_min_isr(&self) -> bool {
         self.effective_min_isr().is_some_and(|min| self.isr.len() < min)
     }
 
     /// Returns the replicas outside the ISR, without those that a move is adding.
-    pub(super) fn out_of_sync(&self) -> Vec<i32> {
+    pub(in crate::admin) fn out_of_sync(&self) -> Vec<i32> {
         self.replicas.iter().copied().filter(|id| !self.isr.contains(id) && !self.adding.contains(id)).collect()
     }
 
-    pub(super) fn is_moving(&self) -> bool {
+    pub(in crate::admin) fn is_moving(&self) -> bool {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 }
@@ -143,11 +189,42 @@ impl PartitionFacts {
 impl Facts {
     /// Returns the time from which an unconsumed record or an open transaction counts as old. The committed offset of
     /// a healthy consumer is up to one commit interval behind.
-    pub(super) fn long_delay(&self) -> Duration {
-        2 * self.commit_interval
+    pub(in crate::admin) fn long_delay(&self) -> Duration {
+        2 * self.thresholds.commit_interval
     }
 
-    pub(super) fn state(&self, id: i32) -> NodeState {
+    /// Returns true if a state that has lasted for `ms` counts as stuck.
+    pub(in crate::admin) fn is_stuck_after(&self, ms: u64) -> bool {
+        Duration::from_millis(ms) >= self.thresholds.stuck_after
+    }
+
+    /// Returns true if the controller has heard from a node too recently to think of it as lost.
+    pub(in crate::admin) fn may_be_restarting(&self, id: i32) -> bool {
+        self.nodes.get(&id).and_then(|node| node.silent_ms).is_some_and(|ms| !self.is_stuck_after(ms))
+    }
+
+    pub(in crate::admin) fn add_brokers(&mut self, brokers: Vec<BrokerInfo>) {
+        for BrokerInfo { id, address, rack, is_fenced } in brokers {
+            self.nodes.insert(id, NodeFacts { address: Some(address), rack, is_fenced, ..NodeFacts::default() });
+        }
+    }
+
+    /// Adds the view of the active controller.
+    pub(in crate::admin) fn add_quorum(&mut self, quorum: &Quorum) {
+        self.controller = Controller::Active;
+        for it in &quorum.nodes {
+            // An observer that has fallen silent and is no broker has left the cluster.
+            if it.is_voter || it.is_responsive || self.nodes.contains_key(&it.id) {
+                let node = self.nodes.entry(it.id).or_default();
+                node.is_voter |= it.is_voter;
+                node.is_heard |= it.is_responsive;
+                node.has_lost_vote |= it.is_voter && !it.is_responsive && quorum.observer(it.id).is_some();
+                node.silent_ms = node.silent_ms.into_iter().chain(it.silent_ms).min();
+            }
+        }
+    }
+
+    pub(in crate::admin) fn state(&self, id: i32) -> NodeState {
         let Some(node) = self.nodes.get(&id) else { return NodeState::Down };
         match (node.is_fenced, node.is_reachable) {
             _ if node.address.is_none() && node.is_heard => NodeState::Up,
@@ -159,29 +236,29 @@ impl Facts {
         }
     }
 
-    pub(super) fn is_up(&self, id: i32) -> bool {
+    pub(in crate::admin) fn is_up(&self, id: i32) -> bool {
         self.state(id) == NodeState::Up
     }
 
     /// Returns the ids of the brokers that are up.
-    pub(super) fn live_brokers(&self) -> Vec<i32> {
+    pub(in crate::admin) fn live_brokers(&self) -> Vec<i32> {
         self.nodes.iter().filter(|(id, node)| node.address.is_some() && self.is_up(**id)).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn load(&self, id: i32) -> Option<&NodeLoad> {
+    pub(in crate::admin) fn load(&self, id: i32) -> Option<&NodeLoad> {
         self.balance.as_ref()?.nodes.iter().find(|it| it.node == id)
     }
 
-    pub(super) fn is_drained(&self, id: i32) -> bool {
+    pub(in crate::admin) fn is_drained(&self, id: i32) -> bool {
         self.load(id).is_some_and(|it| it.is_drained)
     }
 
-    pub(super) fn decommission_of(&self, id: i32) -> Option<&OperationStatus> {
+    pub(in crate::admin) fn decommission_of(&self, id: i32) -> Option<&OperationStatus> {
         self.operations.iter().find(|it| it.goal == Goal::Decommission { node: id })
     }
 
     /// Returns the partition of `__consumer_offsets` whose leader coordinates `group`.
-    pub(super) fn coordinator_partition(&self, group: &str) -> TopicPartition {
+    pub(in crate::admin) fn coordinator_partition(&self, group: &str) -> TopicPartition {
         TopicPartition::new(CoordinatorKind::Group.topic(), partition_of(group, self.group_partitions))
     }
 }

@@ -33,7 +33,9 @@ pub(crate) enum Severity {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Cause {
     NoQuorum,
+    DiskFailed,
     DiskFull,
+    DirectoryFull,
     DirectoryOffline,
     CoreStalled,
     OnlyReplicaDown,
@@ -56,6 +58,8 @@ pub(crate) enum Cause {
     NodeFenced,
     NodeUnreachable,
     VoteLost,
+    CorruptRecords,
+    UploadsStalled,
     NodeCatchingUp,
     UnderReplicated,
     ReplicaCatchingUp,
@@ -78,6 +82,8 @@ pub(crate) enum Cause {
     NodeEmpty,
     Skewed,
     NotPreferredLeader,
+    OpenTransaction,
+    NoRecentCommit,
     Rebalancing,
     LagSteady,
     LagFalling,
@@ -86,6 +92,11 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
+    /// Returns true for a problem of an application, which does not make the cluster itself unhealthy.
+    pub(super) fn is_of_clients(self) -> bool {
+        self == Cause::HangingTransaction || (Cause::LongTransaction..=Cause::LagRising).contains(&self)
+    }
+
     fn severity(self) -> Severity {
         match self {
             _ if self < Cause::UnknownNode => Severity::Critical,
@@ -202,6 +213,15 @@ pub(crate) struct Explanation {
 }
 
 impl Explanation {
+    /// Returns one sentence for each finding that is worse than a notice.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let sentence = |it: &Finding| match it.partition_count {
+            0 | 1 => it.summary.clone(),
+            all => format!("{} The same applies to {}.", it.summary, count(all - 1, "other partition")),
+        };
+        self.findings.iter().filter(|it| it.severity != Severity::Notice).map(sentence).collect()
+    }
+
     /// `summarize` receives the number of findings that are worse than a notice.
     pub(super) fn new(
         subject: Subject,

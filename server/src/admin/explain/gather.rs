@@ -13,7 +13,7 @@ use engine::protocol::messages::describe_topic_partitions::{
 };
 
 use super::command::{Command, Subject};
-use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, NodeFacts, PartitionFacts};
+use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, PartitionFacts, Thresholds};
 use super::finding::Explanation;
 use super::words::{join, nodes};
 use super::{diagnosis, groups, partitions, stopping};
@@ -22,6 +22,7 @@ use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::configs::{ConfigResource, Configs};
 use crate::admin::error::{AdminError, AdminResult, ErrorKind, did_you_mean};
 use crate::admin::metadata::{TopicInfo, TopicPartition};
+use crate::admin::quorum::Quorum;
 use crate::admin::routing::in_parallel;
 use crate::admin::units::count;
 
@@ -37,14 +38,14 @@ const THROTTLED_RATES: [&str; 2] = ["leader.replication.throttled.rate", "follow
 impl AdminClient {
     /// Explains `subject`.
     ///
-    /// `commit_interval` is the longest time between two commits of a healthy consumer. If a group is behind or
-    /// rebalancing, this call observes it for that long. A replica that is copying is observed for up to two seconds.
+    /// If a group is behind or rebalancing, this call observes it for the commit interval of `thresholds`.
+    /// A replica that is copying is observed for up to two seconds.
     ///
     /// # Errors
     /// If the cluster is unreachable, or the topic, partition or group is unknown or hidden.
-    pub(crate) fn explain(&self, subject: &Subject, commit_interval: Duration) -> AdminResult<Explanation> {
+    pub(crate) fn explain(&self, subject: &Subject, thresholds: Thresholds) -> AdminResult<Explanation> {
         let mut survey = Survey::begin(self)?;
-        survey.facts.commit_interval = commit_interval;
+        survey.facts.thresholds = thresholds;
         survey.explain(subject)
     }
 
@@ -52,9 +53,9 @@ impl AdminClient {
     ///
     /// # Errors
     /// Also [`ErrorKind::Conflict`] if several have that name.
-    pub(crate) fn explain_name(&self, name: &str, commit_interval: Duration) -> AdminResult<Explanation> {
+    pub(crate) fn explain_name(&self, name: &str, thresholds: Thresholds) -> AdminResult<Explanation> {
         let mut survey = Survey::begin(self)?;
-        survey.facts.commit_interval = commit_interval;
+        survey.facts.thresholds = thresholds;
         let subject = survey.resolve(name)?;
         survey.explain(&subject)
     }
@@ -64,11 +65,18 @@ impl AdminClient {
     /// # Errors
     /// If the cluster is unreachable, or if no problem is visible but the quorum or the topics cannot be described.
     pub(crate) fn health(&self) -> AdminResult<Explanation> {
+        let Assessment { explanation, essential_error, .. } = self.assess()?;
+        essential_error.filter(|_| explanation.healthy).map_or(Ok(explanation), Err)
+    }
+
+    /// Like [`AdminClient::health`], with the facts. Fails only if the cluster is unreachable.
+    pub(in crate::admin) fn assess(&self) -> AdminResult<Assessment> {
         let mut survey = Survey::begin(self)?;
         survey.select(|_, _| true);
         survey.read_replicas(None);
-        let explanation = diagnosis::diagnose(&survey.facts, &Subject::Cluster);
-        survey.essential_error.filter(|_| explanation.healthy).map_or(Ok(explanation), Err)
+        let Survey { facts, cluster_id, quorum, topics, essential_error, .. } = survey;
+        let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
+        Ok(Assessment { explanation, facts, cluster_id, quorum, topics, essential_error })
     }
 
     /// Checks whether all of `ids` can stop together. They can if the result is healthy.
@@ -98,10 +106,23 @@ impl AdminClient {
     }
 }
 
+/// The verdict on the nodes and partitions, with all that it rests on.
+pub(in crate::admin) struct Assessment {
+    pub explanation: Explanation,
+    pub facts: Facts,
+    pub cluster_id: String,
+    pub quorum: AdminResult<Quorum>,
+    pub topics: Vec<TopicInfo>,
+    /// The reason why the quorum or some topics are unknown.
+    pub essential_error: Option<AdminError>,
+}
+
 /// The facts that have been read so far.
 struct Survey<'c> {
     admin: &'c AdminClient,
     facts: Facts,
+    cluster_id: String,
+    quorum: AdminResult<Quorum>,
     /// All visible topics, sorted by name.
     topics: Vec<TopicInfo>,
     /// The reason why the quorum or some topics are unknown.
@@ -113,26 +134,26 @@ struct Survey<'c> {
 impl<'c> Survey<'c> {
     /// Reads the nodes, the quorum and the topics.
     fn begin(admin: &'c AdminClient) -> AdminResult<Survey<'c>> {
+        let cluster = admin.cluster()?;
+        let mut facts = Facts::default();
+        facts.add_brokers(cluster.brokers);
+        for (id, response) in in_parallel(facts.nodes.keys().copied(), |id| admin.versions(Target::Broker(*id))) {
+            match response {
+                // The HTTP API may not connect to the node, which says nothing about the node's health.
+                Err(error) if error.kind == ErrorKind::Denied => return Err(error),
+                _ => facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
+            }
+        }
         let mut survey = Survey {
             admin,
-            facts: Facts::default(),
+            facts,
+            cluster_id: cluster.cluster_id,
+            quorum: admin.quorum(),
             topics: Vec::new(),
             essential_error: None,
             needs_all_topics: true,
         };
-        for broker in admin.cluster()?.brokers {
-            let node = NodeFacts { address: Some(broker.address), is_fenced: broker.is_fenced, ..NodeFacts::default() };
-            survey.facts.nodes.insert(broker.id, node);
-        }
-        for (id, response) in in_parallel(survey.facts.nodes.keys().copied(), |id| admin.versions(Target::Broker(*id)))
-        {
-            match response {
-                // The HTTP API may not connect to the node, which says nothing about the node's health.
-                Err(error) if error.kind == ErrorKind::Denied => return Err(error),
-                _ => survey.facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
-            }
-        }
-        survey.read_quorum();
+        survey.note_quorum();
         match admin.topics() {
             Ok(topics) => survey.topics = topics,
             Err(error) => survey.fail("The topics", error),
@@ -146,24 +167,13 @@ impl<'c> Survey<'c> {
         Ok(survey)
     }
 
-    fn read_quorum(&mut self) {
-        let quorum = match self.admin.quorum() {
-            Ok(quorum) => quorum,
+    fn note_quorum(&mut self) {
+        match &self.quorum {
+            Ok(quorum) => self.facts.add_quorum(quorum),
             Err(error) if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unavailable) => {
-                return self.facts.controller = Controller::Missing;
+                self.facts.controller = Controller::Missing;
             }
-            Err(error) => return self.fail("The controller quorum", error),
-        };
-        self.facts.controller = Controller::Active;
-        for it in &quorum.nodes {
-            // An observer that has fallen silent and is no broker has left the cluster.
-            if it.is_voter || it.is_responsive || self.facts.nodes.contains_key(&it.id) {
-                let node = self.facts.nodes.entry(it.id).or_default();
-                node.is_voter |= it.is_voter;
-                node.is_heard |= it.is_responsive;
-                node.has_lost_vote |= it.is_voter && !it.is_responsive && quorum.observer(it.id).is_some();
-                node.silent_ms = node.silent_ms.into_iter().chain(it.silent_ms).min();
-            }
+            Err(error) => self.fail("The controller quorum", error.clone()),
         }
     }
 
@@ -270,6 +280,7 @@ impl<'c> Survey<'c> {
             self.read_operations();
         }
         self.observe(subject, topic.as_ref());
+        self.read_candidate_ends();
         if !matches!(subject, Subject::Node(_)) {
             self.read_transactions();
         }
@@ -325,7 +336,8 @@ impl<'c> Survey<'c> {
         for (id, stats) in in_parallel(brokers, |id| admin.node_stats(*id, NodeStatsRequest::default())) {
             if let Some(stats) = self.note(&format!("The statistics of node {id}"), stats) {
                 let node = self.facts.nodes.entry(id).or_default();
-                (node.rejects_writes, node.stalled_cores) = (stats.rejects_writes, stats.unresponsive_cores);
+                node.faults = stats.faults;
+                node.stalled_cores = stats.unresponsive_cores;
             }
         }
     }
@@ -378,6 +390,21 @@ impl<'c> Survey<'c> {
         }
     }
 
+    /// Reads where the log ends on the running replicas of the partitions without a leader.
+    fn read_candidate_ends(&mut self) {
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        for (id, state) in self.facts.partitions.iter().filter(|(_, state)| state.leader.is_none()) {
+            state.logs.keys().for_each(|node| by_node.entry(*node).or_default().push(id.clone()));
+        }
+        let admin = self.admin;
+        for (node, ends) in in_parallel(by_node.keys().copied(), |node| admin.replica_ends(*node, &by_node[node])) {
+            for (id, end) in ends.into_iter().flatten() {
+                let log = self.facts.partitions.get_mut(&id).and_then(|state| state.logs.get_mut(&node));
+                log.into_iter().for_each(|log| log.end_offset = end.as_ref().ok().map(|end| end.offset));
+            }
+        }
+    }
+
     /// Reads the directories and replicas of those `brokers` that are reachable. The sizes that were read before
     /// become the earlier sizes.
     fn read_logs(&mut self, brokers: impl Iterator<Item = i32>, topic: Option<&TopicInfo>) {
@@ -397,7 +424,10 @@ impl<'c> Survey<'c> {
                         (state.logs.get(&id), replica.size_bytes, replica.offset_lag);
                     let (earlier_size_bytes, throttle) =
                         (earlier.map(|it| it.size_bytes), earlier.and_then(|it| it.throttle));
-                    state.logs.insert(id, LogFacts { size_bytes, earlier_size_bytes, offset_lag, throttle });
+                    state.logs.insert(
+                        id,
+                        LogFacts { size_bytes, earlier_size_bytes, end_offset: None, offset_lag, throttle },
+                    );
                 } else if self.topic(&partition.topic).is_none() {
                     hidden.insert(partition.topic);
                 }
@@ -507,9 +537,9 @@ impl<'c> Survey<'c> {
         let has_copies = facts.partitions.values().any(is_copying);
         if !names.is_empty() || has_copies {
             sleep(if names.is_empty() {
-                facts.commit_interval.min(REPLICA_OBSERVATION)
+                facts.thresholds.commit_interval.min(REPLICA_OBSERVATION)
             } else {
-                facts.commit_interval
+                facts.thresholds.commit_interval
             });
             self.facts.observed = now() - started;
         }

@@ -1,10 +1,15 @@
 //! The rules for consumer groups.
 //!
 //! The committed offsets of a healthy group are always somewhat behind. A partition therefore counts as *behind* only
-//! if its oldest unconsumed record is older than [`Facts::long_delay`]. Whether a member is stuck, and whether a
-//! rebalance ends, follows from two descriptions of the group that are one commit interval apart.
+//! if its oldest unconsumed record is older than [`Facts::long_delay`]. Two descriptions of the group, one commit
+//! interval apart, show which members make progress. A member makes progress if it commits in any of its partitions,
+//! because a client may work through one partition at a time.
+//!
+//! A consumer that commits rarely looks like a stuck one for a while. A member without progress therefore gives only a
+//! notice, until it has had unconsumed records and no commit for [`super::facts::Thresholds::stuck_after`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::command::Command;
 use super::facts::{Facts, GroupFacts};
@@ -16,6 +21,8 @@ use crate::admin::metadata::TopicPartition;
 use crate::admin::units::{count, duration, number};
 
 const REBALANCE_STATES: [&str; 4] = ["PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"];
+/// A rebalance blocks the whole group, so it counts as stuck after this time at the latest.
+const MAX_REBALANCE_TIME: Duration = Duration::from_mins(1);
 /// The share of the retention limit from which a finding warns that unconsumed records will be deleted.
 const NEAR_RETENTION: f64 = 0.8;
 
@@ -129,18 +136,41 @@ impl Group<'_> {
         waiting.retain(|it| self.is_behind(it));
         let has_owners =
             self.current.kind != GroupKind::Share && self.current.partitions.iter().any(|it| it.member.is_some());
-        let (stalled, moving): (Vec<_>, Vec<_>) =
-            waiting.into_iter().partition(|it| has_owners && self.has_committed(it) == Some(false));
+        let advancing = self.current.partitions.iter().filter(|it| self.has_committed(it) != Some(false));
+        let advancing = BTreeSet::from_iter(advancing.filter_map(|it| it.member.as_deref()));
+        let (stalled, moving): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|it| match it.member.as_deref() {
+            Some(member) => has_owners && !advancing.contains(member),
+            None => has_owners && self.has_committed(it) == Some(false),
+        });
         let mut by_member = BTreeMap::<_, Vec<_>>::new();
         stalled.into_iter().for_each(|it| by_member.entry(it.member.as_deref()).or_default().push(it));
-        for (member, partitions) in by_member {
-            findings.push(match self.current.members.iter().find(|it| Some(&*it.id) == member) {
-                Some(member) => self.stuck_member(member, &partitions),
-                None => self.unassigned(&partitions),
-            });
+        let mut silent = Vec::new();
+        for (id, partitions) in by_member {
+            let Some(member) = self.current.members.iter().find(|it| Some(&*it.id) == id) else {
+                findings.push(self.unassigned(&partitions));
+                continue;
+            };
+            let own = self.current.partitions.iter().filter(|it| it.member.as_deref() == id);
+            match self.stuck_for(own, &partitions) {
+                Some(ms) => findings.push(self.stuck_member(member, &partitions, ms)),
+                None => silent.push((member, partitions)),
+            }
         }
+        findings.extend(self.silent_members(&silent));
         findings.extend(self.lag(&moving).into_iter().chain(self.idle_members().filter(|_| has_owners)));
         findings
+    }
+
+    /// Returns for how long the group has had unconsumed records in `waiting`, and neither a commit in `own` nor a
+    /// change of its members. Returns `None` if that time is too short to call it stuck.
+    fn stuck_for<'p>(&self, own: impl Iterator<Item = &'p GroupPartition>, waiting: &[&GroupPartition]) -> Option<u64> {
+        let idle_ms = own.filter_map(|it| it.idle_ms).min().unwrap_or(0);
+        let age_ms = waiting.iter().filter_map(|it| it.age_ms).max().unwrap_or(0);
+        Some(idle_ms.min(age_ms).max(self.observed_ms())).filter(|ms| self.facts.is_stuck_after(*ms))
+    }
+
+    fn observed_ms(&self) -> u64 {
+        self.earlier.map_or(0, |_| self.facts.observed.as_millis() as u64)
     }
 
     /// Returns whether the committed offset changed during the observation, or `None` without one.
@@ -166,7 +196,7 @@ impl Group<'_> {
         // The group may also read uncommitted records, but then it does not wait exactly there.
         let stable_end = partition.state.transactions.first()?.start_offset;
         let is_waiting = own.committed.or(own.lag_from).is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
-        partition.transactions().into_iter().next().filter(|_| is_waiting)
+        partition.transactions().into_iter().next().filter(|it| is_waiting && it.severity != Severity::Notice)
     }
 
     fn blocked(&self, cause: Finding) -> Finding {
@@ -216,15 +246,17 @@ impl Group<'_> {
         let details =
             details.into_iter().chain((!waiting.is_empty()).then(|| format!("The lag is {}.", backlog(waiting))));
         let describe = Command::DescribeGroup(name.to_owned());
-        match self.earlier.is_some_and(is_rebalancing) {
+        let idle_ms = self.current.partitions.iter().filter_map(|it| it.idle_ms).max().unwrap_or(0);
+        let lasted = Duration::from_millis(idle_ms.max(self.observed_ms()));
+        match self.earlier.is_some_and(is_rebalancing)
+            && lasted >= self.facts.thresholds.stuck_after.min(MAX_REBALANCE_TIME)
+        {
             false => Finding::new(Cause::Rebalancing, format!("Group {name} is rebalancing."))
                 .details(details)
                 .step("wait a few seconds", describe),
             true => {
-                let summary = format!(
-                    "Group {name} is stuck in a rebalance: it has not settled in {}.",
-                    duration(self.facts.observed)
-                );
+                let summary =
+                    format!("Group {name} is stuck in a rebalance: it has not settled in {}.", duration(lasted));
                 Finding::new(Cause::RebalanceStuck, summary)
                     .details(details)
                     .detail("A member that does not respond is removed after its max.poll.interval.ms.")
@@ -235,19 +267,57 @@ impl Group<'_> {
 
     fn no_members(&self, waiting: &[&GroupPartition]) -> Option<Finding> {
         let (name, topics) = (self.name, BTreeSet::from_iter(waiting.iter().map(|it| &it.topic)));
-        (!waiting.is_empty()).then(|| {
-            Finding::new(
-                Cause::NoMembers,
-                format!("Group {name} has no members, so nothing consumes {}.", join(topics)),
-            )
-            .detail(format!("Its lag is {}.", backlog(waiting)))
-            .details(retention_risk(waiting))
-            .step("start its consumers, and watch the lag fall", Command::DescribeGroup(name.to_owned()))
-            .step("if the group is no longer used, delete it", Command::DeleteGroup(name.to_owned()))
+        let lag = format!("Its lag is {}.", backlog(Some(waiting).filter(|it| !it.is_empty())?));
+        let describe = Command::DescribeGroup(name.to_owned());
+        let risk = retention_risk(waiting);
+        let stuck_ms = self.stuck_for(self.current.partitions.iter(), waiting);
+        if stuck_ms.is_none() && risk.is_none() {
+            let finding = Finding::new(Cause::NoRecentCommit, format!("Group {name} has no members at the moment."));
+            let reasons =
+                "Its consumers may be restarting, or may assign their partitions themselves and commit rarely.";
+            return Some(
+                finding
+                    .detail(lag)
+                    .detail(reasons)
+                    .step("if they should be running, start them, and watch the lag", describe),
+            );
+        }
+        let finding = Finding::new(
+            Cause::NoMembers,
+            format!("Group {name} has no members, so nothing consumes {}.", join(topics)),
+        )
+        .detail(lag)
+        .details(risk)
+        .step("start its consumers, and watch the lag fall", describe);
+        Some(match stuck_ms {
+            Some(_) => finding.step(
+                "if the group is no longer used, delete it, which loses its offsets",
+                Command::DeleteGroup(name.to_owned()),
+            ),
+            None => finding,
         })
     }
 
-    fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition]) -> Finding {
+    /// Returns the notice about the members that made no progress, but not yet for long.
+    fn silent_members(&self, silent: &[(&GroupMember, Vec<&GroupPartition>)]) -> Option<Finding> {
+        let members = match silent {
+            [] => return None,
+            [(only, _)] => format!("Member {} of group {} has", label(only), self.name),
+            _ => format!("{} of group {} have", count(silent.len(), "member"), self.name),
+        };
+        let partitions = Vec::from_iter(silent.iter().flat_map(|(_, partitions)| partitions).copied());
+        let limit = duration(self.facts.thresholds.stuck_after);
+        let finding = Finding::new(
+            Cause::NoRecentCommit,
+            format!("{members} not advanced in the last {}.", duration(self.facts.observed)),
+        )
+        .detail(format!("The lag is {}.", backlog(&partitions)))
+        .detail(format!("This is normal for a consumer that commits rarely. It counts as stuck after {limit}."))
+        .details(retention_risk(&partitions));
+        Some(finding.step("watch the offsets", Command::DescribeGroup(self.name.to_owned())))
+    }
+
+    fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition], stuck_ms: u64) -> Finding {
         let name = self.name;
         let id = id_of(partitions[0]);
         // Without a commit, a member that has not skipped the older records is at the start of the log.
@@ -257,7 +327,7 @@ impl Group<'_> {
             let latest = number(partitions[0].lag_from.unwrap_or(0));
             format!("It has no offset in {id}. With auto.offset.reset=latest, it began at offset {latest} or later.")
         });
-        let (names, observed) = (join(partitions.iter().map(|it| id_of(it))), duration(self.facts.observed));
+        let (names, observed) = (join(partitions.iter().map(|it| id_of(it))), millis(stuck_ms));
         let summary =
             format!("Member {} of group {name} is stuck: it has not committed {names} in {observed}.", label(member));
         Finding::new(Cause::MemberStuck, summary)
@@ -266,35 +336,55 @@ impl Group<'_> {
             .details(position)
             .details(retention_risk(partitions))
             .step("read the member's log, and look at its next record", Command::ReadRecord(id.clone(), offset))
-            .step("to skip that record, stop the members and move the offset", Command::Seek(name.to_owned(), id, next))
+            .step(
+                format!("stop the members and skip offset {}, which the group then never processes", number(offset)),
+                Command::Seek(name.to_owned(), id, next),
+            )
     }
 
     fn unassigned(&self, partitions: &[&GroupPartition]) -> Finding {
         let (name, names) = (self.name, join(partitions.iter().map(|it| id_of(it))));
         let topic = &partitions[0].topic;
         let offsets = if partitions[0].committed.is_some() { "offsets there" } else { "offsets in that topic" };
-        Finding::new(
+        let finding = Finding::new(
             Cause::UnassignedPartitions,
             format!("No member of group {name} reads {names}, although it has {offsets}."),
         )
         .detail(format!("The lag there is {}.", backlog(partitions)))
-        .step("check the subscriptions of the members", Command::DescribeGroup(name.to_owned()))
-        .step(
-            format!("if the group no longer reads {topic}, delete these offsets"),
-            Command::DeleteGroupOffsets(name.to_owned(), topic.clone()),
-        )
+        .step("check the subscriptions of the members", Command::DescribeGroup(name.to_owned()));
+        match self.stuck_for(self.current.partitions.iter().filter(|it| it.topic == *topic), partitions) {
+            Some(_) => finding.step(
+                format!("if the group no longer reads {topic}, delete these offsets, which loses its position there"),
+                Command::DeleteGroupOffsets(name.to_owned(), topic.clone()),
+            ),
+            None => finding,
+        }
     }
 
     /// Returns the coordinator's trend, which covers a longer time, or else the one of the observation.
+    ///
+    /// A lag counts as rising only if it rose during the observation, because the coordinator's trend may stem from an
+    /// earlier burst. Commits come in steps, so without that trend it must have risen by half of the new records.
     fn trend(&self, partitions: &[&GroupPartition]) -> LagTrend {
-        let earlier = partitions.iter().filter_map(|it| self.earlier_partitions.get(&id_of(it))?.lag).sum::<i64>();
-        let lag = partitions.iter().filter_map(|it| it.lag).sum::<i64>();
-        let records_per_s = (lag - earlier).abs() as f64 / self.facts.observed.as_secs_f64();
-        self.current.trend.unwrap_or_else(|| match lag.cmp(&earlier) {
-            std::cmp::Ordering::Greater => LagTrend::Rising { records_per_s },
-            std::cmp::Ordering::Less => LagTrend::falling(records_per_s, lag, self.current.not_started),
-            std::cmp::Ordering::Equal => LagTrend::Steady,
-        })
+        let change = |value: fn(&GroupPartition) -> Option<i64>| {
+            partitions
+                .iter()
+                .filter_map(|it| Some(value(it)? - value(self.earlier_partitions.get(&id_of(it))?)?))
+                .sum::<i64>()
+        };
+        let growth = change(|it| it.lag);
+        let records_per_s = growth.abs() as f64 / self.facts.observed.as_secs_f64();
+        match self.current.trend {
+            Some(rising @ LagTrend::Rising { .. }) if growth > 0 => rising,
+            Some(trend @ (LagTrend::Steady | LagTrend::Falling { .. })) => trend,
+            _ if growth < 0 => LagTrend::falling(
+                records_per_s,
+                partitions.iter().filter_map(|it| it.lag).sum(),
+                self.current.not_started,
+            ),
+            _ if growth > 0 && growth > change(|it| it.end) / 2 => LagTrend::Rising { records_per_s },
+            _ => LagTrend::Steady,
+        }
     }
 
     fn lag(&self, partitions: &[&GroupPartition]) -> Option<Finding> {

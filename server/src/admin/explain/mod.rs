@@ -5,13 +5,17 @@
 //! typed findings, with its rules in [`partitions`], [`groups`] and [`nodes`]. [`stopping`] uses the same facts to
 //! predict the effect of stopping nodes.
 //!
-//! Invariants: nothing here changes the cluster. A sentence states only facts that were seen.
+//! This is the only place that judges health. `cluster status` and the console's overview also pass their facts to
+//! [`diagnosis`], and take the states of nodes from [`facts::Facts::state`].
+//!
+//! Invariants: nothing here changes the cluster. A sentence states only facts that were seen. A step that can lose data
+//! states the loss, and is offered only once its problem has lasted for [`facts::Thresholds::stuck_after`].
 
 pub(crate) mod command;
-mod diagnosis;
-mod facts;
+pub(super) mod diagnosis;
+pub(crate) mod facts;
 pub(crate) mod finding;
-mod gather;
+pub(super) mod gather;
 mod groups;
 mod nodes;
 mod partitions;

@@ -1,9 +1,7 @@
 //! The rules for nodes and for the controller quorum.
 
-use engine::limits::disk_full_threshold;
-
 use super::command::{Command, Subject};
-use super::facts::{Controller, Facts, NodeFacts, NodeState};
+use super::facts::{Controller, DirFacts, Facts, NodeFacts, NodeState};
 use super::finding::{Cause, Finding};
 use super::partitions::{self, Partition};
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
@@ -12,8 +10,6 @@ use crate::admin::units::{count, number, size};
 
 /// A disk is nearly full if less than this percentage is free.
 const NEARLY_FULL_PERCENT: i64 = 10;
-/// A disk may be full if its free space is less than this multiple of the space that a broker keeps for itself.
-const FULL_RESERVES: i64 = 4;
 
 /// The unhealthy partitions among some, each counted under its worst condition.
 #[derive(Default)]
@@ -39,15 +35,7 @@ impl<'f> Impact<'f> {
 
     /// Returns clauses such as `2 partitions are offline`.
     pub(super) fn clauses(&self) -> Vec<String> {
-        let conditions = [
-            (&self.offline, "offline"),
-            (&self.below_min_isr, "below min ISR"),
-            (&self.under_replicated, "under-replicated"),
-        ];
-        let affected = conditions.into_iter().filter(|(partitions, _)| !partitions.is_empty());
-        affected
-            .map(|(partitions, condition)| format!("{} {condition}", count_is(partitions.len(), "partition")))
-            .collect()
+        clauses([&self.offline, &self.below_min_isr, &self.under_replicated].map(Vec::len))
     }
 
     /// Returns sentences that name the partitions which fail requests.
@@ -59,6 +47,13 @@ impl<'f> Impact<'f> {
             .map(|(label, ids)| format!("{label}: {}.", join(ids)))
             .collect()
     }
+}
+
+/// Returns clauses for the numbers of offline partitions, of those below min ISR, and of under-replicated ones.
+pub(super) fn clauses(counts: [usize; 3]) -> Vec<String> {
+    let conditions =
+        counts.into_iter().zip(["offline", "below min ISR", "under-replicated"]).filter(|(amount, _)| *amount > 0);
+    conditions.map(|(amount, condition)| format!("{} {condition}", count_is(amount, "partition"))).collect()
 }
 
 pub(super) fn no_quorum(facts: &Facts) -> Option<Finding> {
@@ -84,7 +79,15 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
     let Some(state) = facts.nodes.get(&id) else { return vec![unknown(facts, id)] };
     let own = partitions::all(facts).filter(|it| it.state.replicas.contains(&id)).collect();
     let node = Node { facts, id, state, partitions: own };
-    let findings = [node.liveness(), node.vote(), node.stalled_cores(), node.catching_up(), node.drain()];
+    let findings = [
+        node.liveness(),
+        node.vote(),
+        node.stalled_cores(),
+        node.catching_up(),
+        node.drain(),
+        node.corruption(),
+        node.uploads(),
+    ];
     findings.into_iter().flatten().chain(node.disks()).collect()
 }
 
@@ -158,10 +161,7 @@ impl Node<'_> {
             NodeState::Unreachable => Some(
                 Finding::new(Cause::NodeUnreachable, format!("Node {id} does not respond at {address}."))
                     .detail("The cluster considers it up, so clients are sent to that address.")
-                    .step(
-                        "check the node's --advertise address, and the network and TLS settings from here",
-                        Command::Status,
-                    ),
+                    .step("check the node's --advertise address, and the network and TLS settings from here", None),
             ),
             NodeState::Fenced => Some(
                 Finding::new(
@@ -195,7 +195,7 @@ impl Node<'_> {
             finding.step(format!("start node {id}, and wait until it has caught up"), Command::WaitUntilHealthy);
         let max_replicas = self.partitions.iter().map(|it| it.state.replicas.len() - it.state.adding.len()).max();
         match self.partitions.iter().find(|it| it.is_offline()) {
-            _ if facts.controller == Controller::Missing => finding,
+            _ if facts.controller == Controller::Missing || facts.may_be_restarting(id) => finding,
             Some(offline) => finding.step(
                 "if it is permanently lost, decide on each offline partition",
                 Command::Explain(Subject::Partition(offline.id.clone())),
@@ -254,7 +254,7 @@ impl Node<'_> {
             self.partitions.iter().filter(|it| !it.is_offline() && it.state.out_of_sync().contains(&id)).collect();
         if behind.is_empty()
             || !matches!(facts.state(id), NodeState::Up | NodeState::Unreachable)
-            || self.state.rejects_writes
+            || self.state.faults.rejects_writes
         {
             return None;
         }
@@ -323,31 +323,73 @@ impl Node<'_> {
                     Command::WaitUntilOkToStop(vec![id]),
                 )
         });
-        let with_less_than = |limit: fn(i64) -> i64| -> Vec<String> {
-            let measured = dirs.iter().filter_map(|dir| Some((&dir.path, dir.space?)));
-            let short = measured.filter(|(_, (free, total))| *free < limit(*total));
-            short.map(|(path, (free, total))| format!("{path} has {} free of {}.", size(free), size(total))).collect()
+        let faults = &self.state.faults;
+        let space = |dir: &DirFacts| {
+            dir.space.map(|(free, total)| format!("{} has {} free of {}.", dir.path, size(free), size(total)))
         };
-        let full = with_less_than(|total| FULL_RESERVES * disk_full_threshold(total as u64) as i64);
-        let nearly_full = with_less_than(|total| total / 100 * NEARLY_FULL_PERCENT);
-        let finding = match self.state.rejects_writes {
-            true if full.is_empty() => Some(
-                Finding::new(Cause::DiskFull, format!("Node {id} refuses all writes."))
-                    .detail("Its file systems have free space, so it has reached --max-disk or its disk is failing.")
-                    .step("read the node's log; delete topics or records, or raise --max-disk", Command::ListTopics),
+        let full = dirs.iter().filter(|dir| faults.full_dirs.contains(&dir.path)).filter_map(space);
+        let is_short =
+            |dir: &&DirFacts| dir.space.is_some_and(|(free, total)| free < total / 100 * NEARLY_FULL_PERCENT);
+        let nearly_full = Vec::from_iter(dirs.iter().filter(is_short).filter_map(space));
+        let rejecting = Vec::from_iter(faults.full_dirs.iter().chain(&faults.dirs_at_max_disk));
+        let (cause, effect) = match faults.rejects_writes {
+            true => (Cause::DiskFull, format!("Node {id} refuses all writes")),
+            false => {
+                (Cause::DirectoryFull, format!("Node {id} refuses writes to the partitions in {}", join(&rejecting)))
+            }
+        };
+        let finding = match () {
+            () if faults.has_disk_failure => Some(
+                Finding::new(
+                    Cause::DiskFailed,
+                    format!("Node {id} refuses all writes, because a write to its disk has failed."),
+                )
+                .step("read the node's log, repair or replace the disk, and restart the node", None),
             ),
-            true => Some(
-                Finding::new(Cause::DiskFull, format!("Node {id} refuses all writes, because its disk is full."))
+            () if faults.full_dirs.is_empty() && !rejecting.is_empty() => Some(
+                Finding::new(cause, format!("{effect}, because it has reached --max-disk."))
+                    .detail("It has no old segments left that it may delete. Other files in its directories count too.")
+                    .step("raise --max-disk, or remove other files, topics or records", Command::ListTopics),
+            ),
+            () if faults.rejects_writes || !rejecting.is_empty() => Some(
+                Finding::new(cause, format!("{effect}, because its disk is full."))
                     .details(full)
+                    .details(rejecting.is_empty().then(|| "The full disk is that of its journal.".to_owned()))
                     .step(free_space, Command::ListTopics),
             ),
-            false => (!nearly_full.is_empty()).then(|| {
+            () => (!nearly_full.is_empty()).then(|| {
                 Finding::new(Cause::DiskNearlyFull, format!("A disk of node {id} is nearly full."))
                     .details(nearly_full)
                     .step(free_space, Command::ListTopics)
             }),
         };
         offline.chain(finding).collect()
+    }
+
+    fn corruption(&self) -> Option<Finding> {
+        let ranges = self.state.faults.corrupt_ranges;
+        (ranges > 0).then(|| {
+            Finding::new(
+                Cause::CorruptRecords,
+                format!("Node {} has {} of corrupt records.", self.id, count(ranges, "range")),
+            )
+            .detail("Their checksums are wrong, and no other replica could repair them. Fetches of these offsets fail.")
+            .step(
+                "find the partitions and offsets in the node's log under \"corrupt records\", and check its disk",
+                None,
+            )
+        })
+    }
+
+    fn uploads(&self) -> Option<Finding> {
+        let partitions = self.state.faults.stalled_uploads;
+        (partitions > 0).then(|| {
+            let summary =
+                format!("Node {} cannot upload {} to the remote store.", self.id, count(partitions, "partition"));
+            Finding::new(Cause::UploadsStalled, summary)
+                .detail("Their records stay on the local disks, which fill up in the meantime.")
+                .step("read the reason, and check the store and its credentials", Command::RemoteStatus)
+        })
     }
 }
 

@@ -29,6 +29,8 @@ enum Obstacle {
     Fenced,
     DirectoryOffline,
     CannotWrite,
+    /// `--max-disk` leaves no space for a new replica.
+    CopyPaused,
 }
 
 /// Returns all partitions in `facts`.
@@ -157,16 +159,23 @@ impl<'f> Partition<'f> {
                 let has = log.map_or(String::new(), |log| format!(", with {} of the partition", size(log.size_bytes)));
                 let at_least =
                     log.filter(|log| log.offset_lag > 0).map(|log| format!(": at least {}", number(log.offset_lag)));
-                finding
+                let lost = match log.and_then(|log| log.end_offset) {
+                    Some(end) => format!("from offset {} on", number(end)),
+                    None => "written since it left the ISR".to_owned(),
+                };
+                let finding = finding
                     .detail(format!("Node {node} is up but out of sync{has}."))
-                    .detail(format!(
-                        "Electing it would lose every record written since it left the ISR{}.",
-                        at_least.unwrap_or_default()
-                    ))
-                    .step(
+                    .detail(format!("Electing it would lose every record {lost}{}.", at_least.unwrap_or_default()));
+                match electable
+                    .iter()
+                    .any(|id| self.obstacle(*id) == Some(Obstacle::Down) && facts.may_be_restarting(*id))
+                {
+                    true => finding,
+                    false => finding.step(
                         "if the complete replicas are permanently lost, accept the loss",
                         Command::ElectUnclean(id.clone()),
-                    )
+                    ),
+                }
             }
             _ if finding.next.is_empty() => finding.step("start a replica, then run this command again", None),
             _ => finding,
@@ -192,9 +201,12 @@ impl<'f> Partition<'f> {
             _ => {
                 let facts = self.facts.nodes.get(&node)?;
                 let is_offline = self.state.offline.contains(&node) && facts.dirs.iter().any(|dir| dir.is_offline);
+                let is_paused =
+                    facts.faults.is_copy_paused && self.state.adding.contains(&node) && !self.state.isr.contains(&node);
                 is_offline
                     .then_some(Obstacle::DirectoryOffline)
-                    .or(facts.rejects_writes.then_some(Obstacle::CannotWrite))
+                    .or(facts.faults.rejects_writes.then_some(Obstacle::CannotWrite))
+                    .or(is_paused.then_some(Obstacle::CopyPaused))
             }
         }
     }
@@ -211,6 +223,9 @@ impl<'f> Partition<'f> {
                 format!("Node {node} keeps its replica in a directory that is offline.")
             }
             Some(Obstacle::CannotWrite) => format!("Node {node} cannot write, because its disk is full or failing."),
+            Some(Obstacle::CopyPaused) => {
+                format!("Node {node} has paused the copy, which would make --max-disk delete records.")
+            }
             None => format!("Node {node} is catching up{}.", self.progress(*node)),
         };
         replicas.iter().map(reason).collect()
@@ -230,7 +245,9 @@ impl<'f> Partition<'f> {
             format!("start {}, and wait until the replicas have caught up", nodes(&down)),
             Command::WaitUntilHealthy,
         );
-        match self.facts.live_brokers().iter().any(|id| !self.state.replicas.contains(id)) {
+        match !self.facts.may_be_restarting(*first)
+            && self.facts.live_brokers().iter().any(|id| !self.state.replicas.contains(id))
+        {
             true => finding
                 .step(format!("if node {first} is permanently lost, move its replicas"), Command::Decommission(*first)),
             false => finding,
@@ -337,6 +354,9 @@ impl<'f> Partition<'f> {
             Some(node) if self.obstacle(*node) == Some(Obstacle::Down) => {
                 finding.step(format!("start node {node}, and wait for the move"), Command::WaitForMoves)
             }
+            Some(node) if self.obstacle(*node) == Some(Obstacle::CopyPaused) => {
+                finding.step(format!("raise the --max-disk of node {node}, or free space there"), Command::WaitForMoves)
+            }
             Some(node) => finding.step(format!("check node {node}"), Command::Explain(Subject::Node(*node))),
             None => finding,
         };
@@ -393,23 +413,29 @@ impl<'f> Partition<'f> {
             Owner::Hanging => Finding::new(Cause::HangingTransaction, format!("{blocks}: a transaction hangs."))
                 .detail(hidden)
                 .detail(format!("Producer {producer} opened it, but no coordinator knows it, so it will never end."))
-                .step("abort it", Command::AbortProducer(id.clone(), producer)),
+                .step(
+                    "abort it, which discards the records of this transaction",
+                    Command::AbortProducer(id.clone(), producer),
+                ),
             Owner::Coordinator(it) => {
                 let age_ms = it.age_ms.filter(|ms| u128::from(*ms) >= self.facts.long_delay().as_millis())?;
                 let name = &it.transactional_id;
-                let finding = Finding::new(
-                    Cause::LongTransaction,
-                    format!("{blocks}: a transaction has been open for {}.", millis(age_ms)),
-                )
-                .detail(hidden);
+                let is_stuck = self.facts.is_stuck_after(age_ms);
+                let cause = if is_stuck { Cause::LongTransaction } else { Cause::OpenTransaction };
+                let finding =
+                    Finding::new(cause, format!("{blocks}: a transaction has been open for {}.", millis(age_ms)))
+                        .detail(hidden);
                 match it.is_ongoing() {
+                    _ if !is_stuck => finding
+                        .detail(format!("It belongs to the transactional id {name}. This is normal for a producer that commits rarely."))
+                        .step("wait for its commit or its timeout", None),
                     true => {
                         let left = millis((it.timeout_ms.max(0) as u64).saturating_sub(age_ms));
                         finding
                             .detail(format!("It belongs to the transactional id {name}, and times out in {left}."))
                             .step(format!("check why the producer {name} does not commit"), None)
                             .step(
-                                "abort the transaction and fence its producer",
+                                "abort the transaction, which discards its records and fences its producer",
                                 Command::AbortTransaction(name.clone()),
                             )
                     }
@@ -422,7 +448,7 @@ impl<'f> Partition<'f> {
             // Most open transactions are short, so an unknown owner is a problem only if the producer is silent.
             Owner::Unknown(reason) => {
                 let silent_ms = self.facts.now_ms - open.last_timestamp_ms?;
-                (silent_ms >= self.facts.long_delay().as_millis() as i64).then_some(())?;
+                self.facts.is_stuck_after(silent_ms.max(0) as u64).then_some(())?;
                 Finding::new(Cause::LongTransaction, format!("{blocks}: a transaction of producer {producer} is open."))
                     .detail(hidden)
                     .detail(format!(

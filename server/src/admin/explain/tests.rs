@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use corelog_broker::stats::report::StorageFaults;
+
 use super::command::{Command, Subject};
-use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, NodeFacts, PartitionFacts};
+use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, NodeFacts, PartitionFacts, Thresholds};
 use super::finding::{Cause, Explanation};
 use super::{diagnosis, stopping};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition};
@@ -36,7 +38,7 @@ fn cluster(partitions: i32) -> Facts {
         nodes: (0..3).map(|id| (id, node())).collect(),
         partitions: (0..partitions).map(|index| (id(index), partition())).collect(),
         observed: second,
-        commit_interval: second,
+        thresholds: Thresholds { commit_interval: second, stuck_after: second },
         ..Facts::default()
     }
 }
@@ -108,8 +110,12 @@ fn an_unclean_election_is_not_suggested_while_a_complete_replica_runs() {
 
 #[test]
 fn the_time_to_catch_up_follows_from_how_fast_the_gap_closes() {
-    let log =
-        |earlier, size_bytes| LogFacts { size_bytes, earlier_size_bytes: Some(earlier), offset_lag: 7, throttle: None };
+    let log = |earlier, size_bytes| LogFacts {
+        size_bytes,
+        earlier_size_bytes: Some(earlier),
+        offset_lag: 7,
+        ..LogFacts::default()
+    };
     for (leader, follower, outlook, cause) in [
         (log(1_000, 1_100), log(500, 700), "7 records (400 B) left, about 4 s.", Cause::Moving),
         (log(1_000, 1_300), log(500, 700), "but producers write faster than it copies.", Cause::Moving),
@@ -130,15 +136,72 @@ fn directories_are_offline_nearly_full_or_full() {
         is_offline,
         space: Some((free_gib << 30, 100 << 30)),
     };
-    for (dir, rejects_writes, summary) in [
-        (dir(true, 50), false, "The directory /d of node 1 is offline."),
-        (dir(false, 9), false, "A disk of node 1 is nearly full."),
-        (dir(false, 9), true, "Node 1 refuses all writes."),
-        (dir(false, 0), true, "Node 1 refuses all writes, because its disk is full."),
+    let none = StorageFaults::default;
+    let refusing = || StorageFaults { rejects_writes: true, ..none() };
+    let path = || vec!["/d".to_owned()];
+    for (dir, faults, summary) in [
+        (dir(true, 50), none(), "The directory /d of node 1 is offline."),
+        (dir(false, 9), none(), "A disk of node 1 is nearly full."),
+        (
+            dir(false, 0),
+            StorageFaults { full_dirs: path(), ..none() },
+            "Node 1 refuses writes to the partitions in /d, because its disk is full.",
+        ),
+        (
+            dir(false, 0),
+            StorageFaults { full_dirs: path(), ..refusing() },
+            "Node 1 refuses all writes, because its disk is full.",
+        ),
+        (
+            dir(false, 9),
+            StorageFaults { dirs_at_max_disk: path(), ..refusing() },
+            "Node 1 refuses all writes, because it has reached --max-disk.",
+        ),
+        (
+            dir(false, 50),
+            StorageFaults { has_disk_failure: true, ..refusing() },
+            "Node 1 refuses all writes, because a write to its disk has failed.",
+        ),
+        (dir(false, 50), StorageFaults { corrupt_ranges: 2, ..none() }, "Node 1 has 2 ranges of corrupt records."),
+        (
+            dir(false, 50),
+            StorageFaults { stalled_uploads: 1, ..none() },
+            "Node 1 cannot upload 1 partition to the remote store.",
+        ),
     ] {
         let mut facts = cluster(1);
-        (node(&mut facts, 1).dirs, node(&mut facts, 1).rejects_writes) = (vec![dir], rejects_writes);
+        node(&mut facts, 1).dirs = vec![dir];
+        node(&mut facts, 1).faults = faults;
         assert_eq!(diagnosis::diagnose(&facts, &Subject::Node(1)).findings[0].summary, summary);
+    }
+}
+
+#[test]
+fn a_copy_that_max_disk_pauses_is_stuck_for_that_reason() {
+    let mut facts = cluster(1);
+    first(&mut facts).isr = vec![0, 1];
+    first(&mut facts).adding = vec![2];
+    node(&mut facts, 2).faults.is_copy_paused = true;
+    let finding = &of_partition(&facts).findings[0];
+    assert!(finding.cause == Cause::MoveStuck && finding.details[0].contains("--max-disk"), "{finding:?}");
+}
+
+#[test]
+fn a_node_that_may_be_restarting_is_not_given_up() {
+    for (silent_ms, is_lost) in [(20_000, false), (700_000, true)] {
+        let mut facts = Facts { thresholds: Thresholds::default(), ..cluster(1) };
+        *node(&mut facts, 0) = NodeFacts {
+            address: Some("a:1".into()),
+            is_fenced: true,
+            silent_ms: Some(silent_ms),
+            ..NodeFacts::default()
+        };
+        let logs = [(1, LogFacts { end_offset: Some(1_200), ..LogFacts::default() })].into();
+        *first(&mut facts) =
+            PartitionFacts { replicas: vec![0, 1], electable: Some(vec![0]), logs, ..PartitionFacts::default() };
+        let text = format!("{:?}", diagnosis::diagnose(&facts, &Subject::Cluster));
+        assert_eq!([text.contains("ElectUnclean"), text.contains("permanently lost")], [is_lost; 2], "{text}");
+        assert!(text.contains("would lose every record from offset 1,200 on"), "{text}");
     }
 }
 
@@ -205,6 +268,45 @@ fn groups_are_judged_by_two_descriptions() {
             facts.groups
         );
     }
+}
+
+/// Returns the findings about a group with the default thresholds. Its member has two partitions with records of an
+/// hour ago, and commits `advance` records of the second during the observation.
+fn of_backlog(state: &str, members: usize, idle_ms: u64, advance: i64) -> Explanation {
+    let describe = |advance| {
+        let mut group = kafka_group(state, 0, 5_000);
+        group.partitions.extend(kafka_group(state, advance, 5_000).partitions);
+        group.partitions[1].partition = 1;
+        group.members.truncate(members);
+        for it in &mut group.partitions {
+            (it.age_ms, it.idle_ms) = (Some(3_600_000), Some(idle_ms));
+            it.member.take_if(|_| members == 0);
+        }
+        group
+    };
+    let groups =
+        vec![GroupFacts { name: "billing".into(), current: Ok(describe(advance)), earlier: Some(describe(0)) }];
+    diagnosis::diagnose(&Facts { groups, thresholds: Thresholds::default(), ..cluster(2) }, &Subject::Cluster)
+}
+
+#[test]
+fn only_a_long_standstill_is_a_fault_and_offers_a_destructive_step() {
+    let (minute, hour) = (59_000, 3_600_000);
+    for (explanation, cause, is_destructive) in [
+        (of_backlog("Stable", 1, hour, 300), Cause::LagFalling, false),
+        (of_backlog("Stable", 1, minute, 0), Cause::NoRecentCommit, false),
+        (of_backlog("Stable", 1, hour, 0), Cause::MemberStuck, true),
+        (of_backlog("Empty", 0, minute, 0), Cause::NoRecentCommit, false),
+        (of_backlog("Empty", 0, hour, 0), Cause::NoMembers, true),
+        (of_backlog("PreparingRebalance", 1, minute, 0), Cause::Rebalancing, false),
+    ] {
+        assert_eq!((causes(&explanation), explanation.healthy), (vec![cause], !is_destructive));
+        let mut commands = explanation.findings[0].next.iter().filter_map(|step| step.command.as_ref());
+        assert_eq!(commands.any(|it| matches!(it, Command::Seek(..) | Command::DeleteGroup(_))), is_destructive);
+    }
+    let stuck = of_backlog("PreparingRebalance", 1, 2 * minute, 0);
+    assert_eq!(causes(&stuck), [Cause::RebalanceStuck]);
+    assert_eq!(stuck.summary, "The nodes and partitions are healthy, but groups and transactions have 1 problem.");
 }
 
 #[test]

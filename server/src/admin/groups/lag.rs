@@ -193,7 +193,12 @@ impl AdminClient {
         let mut response: LagResponse =
             self.read_json(Target::Broker(group.coordinator), ApiKey::CorelogLag, &request).ok()?;
         response.changes.retain(|change| change.window_ms as f64 >= 2.0 * COMMIT_INTERVAL_MS);
+        // The window of the coordinator may include consumers that have stopped since.
+        let is_committing = |it: &GroupPartition| it.idle_ms.is_some_and(|ms| ms as f64 <= COMMIT_INTERVAL_MS);
+        let is_consuming =
+            !group.members.is_empty() || group.protocol_type.is_empty() && group.partitions.iter().any(is_committing);
         LagTrend::of(&response.changes, lag, group.not_started)
+            .filter(|it| is_consuming || !matches!(it, LagTrend::Falling { .. }))
     }
 }
 
@@ -205,6 +210,7 @@ impl GroupDescription {
                 .backlog
                 .or_else(|code| check_resource(ApiKey::ListOffsets, &id.topic, code, None).and(Err(omitted())));
             let partition = partitions.entry(id).or_default();
+            partition.idle_ms = lag.idle_ms;
             match checked {
                 Ok(backlog) => partition.set_backlog(lag.committed, backlog),
                 Err(error) => partition.error = Some(error.message),

@@ -9,7 +9,10 @@ use serde::Deserialize;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
+use super::topics::{Config, configs_of};
+use crate::admin::configs::ConfigResource;
 use crate::admin::explain::command::Subject;
+use crate::admin::explain::facts::Thresholds;
 use crate::admin::explain::finding::Explanation;
 use crate::admin::node_stats::NodeClient;
 use crate::admin::overview::{NodeOverview, Overview};
@@ -18,8 +21,6 @@ use crate::admin::{AdminError, ErrorKind, values};
 use crate::http::problem::{ApiResult, Problem};
 
 const DEFAULT_WINDOW_S: u32 = 300;
-/// The default of `corelog explain --commit-interval`.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(6);
 const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn overview(call: &Call, _: NoQuery, (): ()) -> ApiResult<Overview> {
@@ -40,12 +41,21 @@ pub(super) fn node(call: &Call, _: NoQuery, (): ()) -> ApiResult<NodeOverview> {
     call.admin().overview(Some(id))?.nodes.into_iter().find(|node| node.id == id).ok_or_else(|| unknown_node(id))
 }
 
-fn usage(call: &Call) -> ApiResult<NodeUsage> {
+/// Returns the id in the path, if it is that of a broker.
+fn broker_id(call: &Call) -> ApiResult<i32> {
     let id = call.id("node")?;
     if call.admin().cluster()?.brokers.iter().all(|broker| broker.id != id) {
         return Err(unknown_node(id));
     }
-    Ok(call.admin().node_usage(id, true)?)
+    Ok(id)
+}
+
+fn usage(call: &Call) -> ApiResult<NodeUsage> {
+    Ok(call.admin().node_usage(broker_id(call)?, true)?)
+}
+
+pub(super) fn configs(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Config>> {
+    configs_of(call, ConfigResource::Broker(broker_id(call)?), query)
 }
 
 pub(super) fn cores(call: &Call, _: NoQuery, (): ()) -> ApiResult<Page<CoreUsage>> {
@@ -156,7 +166,7 @@ pub(super) fn explain(call: &Call, query: ExplainQuery, (): ()) -> ApiResult<Exp
     ];
     let mut subjects = subjects.into_iter().flatten();
     match (subjects.next().unwrap_or(Subject::Cluster), subjects.next()) {
-        (subject, None) => Ok(call.admin().explain(&subject, COMMIT_INTERVAL)?),
+        (subject, None) => Ok(call.admin().explain(&subject, Thresholds::default())?),
         _ => Err(Problem::invalid("Name only one of node, topic, partition and group")),
     }
 }

@@ -53,6 +53,8 @@ pub(super) fn all() -> Vec<Endpoint> {
             .about("List the cores of a broker. Needs Describe on the cluster."),
         E::new(M::GET, "/nodes/{node}/dirs", cluster::dirs)
             .about("List the directories of a broker. Needs Describe on the cluster."),
+        E::new(M::GET, "/nodes/{node}/configs", cluster::configs)
+            .about("List the configs of a broker, without secrets. Needs DescribeConfigs on the cluster."),
         E::new(M::POST, "/nodes/{node}/drain", operations::drain)
             .about("Move all leaderships away from a node. Needs Alter on the cluster."),
         E::new(M::DELETE, "/nodes/{node}/drain", operations::undrain)
@@ -80,6 +82,8 @@ pub(super) fn all() -> Vec<Endpoint> {
             .about("List the partitions of a topic. Needs Describe on the topic."),
         E::new(M::GET, "/topics/{topic}/configs", topics::configs)
             .about("List the configs of a topic. Needs DescribeConfigs on the topic."),
+        E::new(M::GET, "/topics/{topic}/groups", groups::of_topic)
+            .about("List the groups that read a topic and that the caller may describe, highest lag first."),
         E::new(M::POST, "/topics/{topic}/replicas", operations::set_replicas)
             .about("Change the replication factor of a topic. Needs Alter on the cluster."),
         E::new(M::GET, "/topics/{topic}/records", records::read).workload(Workload::Scan)

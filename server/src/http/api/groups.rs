@@ -34,6 +34,18 @@ pub(super) fn lagging(call: &Call, query: LagQuery, (): ()) -> ApiResult<Page<La
     Ok(Page::whole(groups.value, groups.warnings))
 }
 
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct TopicGroupsQuery {
+    limit: Limit,
+}
+
+pub(super) fn of_topic(call: &Call, query: TopicGroupsQuery, (): ()) -> ApiResult<Page<LaggingGroup>> {
+    let groups = call.admin().topic_groups(call.name("topic"), query.limit.0)?;
+    Ok(Page::whole(groups.value, groups.warnings))
+}
+
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct Group {

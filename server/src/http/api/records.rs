@@ -1,5 +1,6 @@
 //! Reads, searches, follows and produces records.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use engine::record::Codec;
@@ -48,10 +49,16 @@ pub(super) struct ReadQuery {
     partitions: Option<String>,
     /// Only the records with exactly this key.
     key: Option<String>,
-    /// Only the records that contain this text, of at most 256 bytes. Case matters.
+    /// Only the records that contain this text, of at most 256 bytes.
     contains: Option<String>,
     /// The fields that `contains` searches.
     r#in: SearchScope,
+    /// Let `contains` match in either case.
+    ignore_case: bool,
+    /// Only the records whose value is JSON with this field: `PATH=TEXT` such as `user.id=42`, or `PATH` for any text.
+    field: Option<String>,
+    /// Only the records with this header: `NAME=VALUE`, or `NAME` for any value.
+    header: Option<String>,
     /// Also return the records of open and aborted transactions.
     uncommitted: bool,
     /// Let a stream skip records when the topic is too fast, rather than fall behind. Not for a page.
@@ -67,13 +74,20 @@ fn position(name: &str, text: Option<&str>, default: Position) -> ApiResult<Posi
 }
 
 /// Compiles a search for the bytes of `text`.
-fn literal(call: &Call, text: &str) -> ApiResult<Regex> {
+fn literal(call: &Call, text: &str, ignores_case: bool) -> ApiResult<Regex> {
     if text.len() > MAX_SEARCH_BYTES {
         return Err(Problem::invalid(format!("The search text may have at most {MAX_SEARCH_BYTES} bytes")));
     }
     call.admin().reserve(SEARCH_MEMORY_BYTES)?;
-    let (pattern, mut builder) =
-        (String::from_iter(text.bytes().map(|byte| format!("\\x{byte:02x}"))), Regex::builder());
+    let bytes = |text: String| String::from_iter(text.bytes().map(|byte| format!("\\x{byte:02x}")));
+    let forms = |c: char| match ignores_case {
+        true => BTreeSet::from([c.to_string(), c.to_lowercase().to_string(), c.to_uppercase().to_string()]),
+        false => BTreeSet::from([c.to_string()]),
+    };
+    let pattern = String::from_iter(
+        text.chars().map(|c| format!("(?:{})", Vec::from_iter(forms(c).into_iter().map(bytes)).join("|"))),
+    );
+    let mut builder = Regex::builder();
     builder.syntax(syntax::Config::new().unicode(false).utf8(false));
     builder.configure(Regex::config().utf8_empty(false).hybrid_cache_capacity(SEARCH_MEMORY_BYTES / 2));
     builder.build(&pattern).map_err(|error| Problem::invalid(format!("The search text is invalid: {error}")))
@@ -83,7 +97,9 @@ impl ReadQuery {
     fn options(&self, call: &Call, from: Position, until: Option<Position>) -> ApiResult<ReadOptions> {
         let partitions = self.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse());
         let partitions = partitions.collect::<Result<_, _>>();
-        let pattern = self.contains.as_deref().filter(|text| !text.is_empty()).map(|text| literal(call, text));
+        let pattern =
+            self.contains.as_deref().filter(|text| !text.is_empty()).map(|text| literal(call, text, self.ignore_case));
+        let field = self.field.as_deref().map(str::parse).transpose();
         Ok(ReadOptions {
             partitions: partitions
                 .map_err(|_| Problem::invalid("partitions is invalid: expected indexes such as 0,3"))?,
@@ -94,6 +110,10 @@ impl ReadQuery {
                 key: self.key.clone().map(String::into_bytes),
                 pattern: pattern.transpose()?,
                 scope: self.r#in,
+                fields: Vec::from_iter(
+                    field.map_err(|reason| Problem::invalid(format!("field is invalid: {reason}")))?,
+                ),
+                headers: Vec::from_iter(self.header.as_deref().map(Into::into)),
             },
         })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corelog_broker::stats::summary::{TopicQuery, TopicRow};
+use corelog_broker::stats::summary::{TopicQuery, TopicRow, TopicUsage};
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;
@@ -65,6 +65,8 @@ pub(super) struct Topic {
     local_bytes: Option<u64>,
     /// The size of the records in the remote tier.
     remote_bytes: Option<u64>,
+    /// The recent traffic. It needs Describe on the cluster.
+    usage: Option<TopicUsage>,
     /// Null if the topic is empty.
     skew: Option<Skew>,
     /// The brokers that have a replica, sorted by id.
@@ -132,6 +134,7 @@ pub(super) fn get(call: &Call, query: TopicDetails, (): ()) -> ApiResult<Topic> 
         largest_bytes: *bytes,
         ratio: *bytes as f64 * sizes.len() as f64 / local_bytes as f64,
     });
+    let usage = remote.is_ok().then(|| admin.topic_usage(vec![topic.name.clone()]).value.into_values().next());
     Ok(Topic {
         id: topic.id.to_string(),
         is_internal: topic.is_internal,
@@ -142,6 +145,7 @@ pub(super) fn get(call: &Call, query: TopicDetails, (): ()) -> ApiResult<Topic> 
         under_replicated: topic.partitions.iter().filter(|it| it.is_under_replicated()).count(),
         local_bytes: (sizes.len() == topic.partitions.len()).then_some(local_bytes),
         remote_bytes: remote.ok().map(|sizes| sizes.values().sum()),
+        usage: usage.flatten(),
         skew,
         nodes: nodes.into_values().collect(),
         warnings,
@@ -180,7 +184,11 @@ pub(super) struct Config {
 }
 
 pub(super) fn configs(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Config>> {
-    let configs = call.admin().configs(ConfigResource::Topic(call.name("topic")))?;
+    configs_of(call, ConfigResource::Topic(call.name("topic")), query)
+}
+
+pub(super) fn configs_of(call: &Call, resource: ConfigResource<'_>, query: PageQuery) -> ApiResult<Page<Config>> {
+    let configs = call.admin().configs(resource)?;
     query.select(configs.into_iter().map(|(name, entry)| Config { name, entry }).collect(), |it| it.name.clone())
 }
 

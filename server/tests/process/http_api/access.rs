@@ -227,7 +227,7 @@ fn no_endpoint_reveals_or_changes_a_resource_without_an_acl() {
     let http = Http::new(http_address(&cluster.log(0)));
     let with_certificate = |name| http.with_tls(&files, Some(name)).with_server_name(cluster.client_address(0).ip());
     let admin = with_certificate("client-admin.pem").with_source([127, 0, 0, 7]);
-    await_words("with 3 nodes", || admin.get("cluster"));
+    await_words("3 nodes are up", || admin.get("cluster"));
     admin.allow("ada", "describe", "cluster", "kafka-cluster");
     admin.post("nodes/0/drain", json!({})).expect(200);
     await_no_operation(&admin);

@@ -175,7 +175,7 @@ pub(crate) struct ClassicGroup {
     id: String,
     state: ClassicGroupState,
     previous: ClassicGroupState,
-    state_timestamp: Option<i64>,
+    pub(super) state_timestamp: Option<i64>,
     generation: i32,
     protocol_type: Option<String>,
     protocol: Option<String>,

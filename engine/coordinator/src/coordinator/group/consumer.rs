@@ -193,6 +193,8 @@ fn fail<T>(error: ErrorCode, reason: impl Into<String>) -> Result<T, GroupError>
 pub(crate) struct ConsumerGroup {
     id: String,
     epoch: i32,
+    /// When this coordinator first saw the current epoch, in milliseconds since the Unix epoch. It is not stored.
+    pub(super) epoch_timestamp: Option<i64>,
     hash: i64,
     members: BTreeMap<String, Member>,
     /// The topics to which members subscribe by name or by regex.
@@ -220,6 +222,9 @@ impl ConsumerGroup {
 
     /// Applies `change` to the group and queues its record to be appended to the log.
     fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: Change) {
+        if let Change::Group { .. } = change {
+            self.epoch_timestamp = Some(cx.context.wall_clock_ms);
+        }
         cx.step.records.push(change.record(&self.id));
         self.apply(change);
     }
@@ -554,6 +559,7 @@ impl ConsumerGroup {
             self.change(cx, Change::Member(id.to_owned(), after.clone()));
         }
         changed |= self.update_regex(cx, before.regex.as_deref(), after.regex.as_deref(), member_update.resolved_regex);
+        self.epoch_timestamp.get_or_insert(cx.context.wall_clock_ms);
         if changed || self.topics_changed {
             self.topics_changed = false;
             let hash = self.compute_hash(cx.context.topics);

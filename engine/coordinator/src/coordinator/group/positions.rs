@@ -36,6 +36,9 @@ pub struct Position {
     pub partition: i32,
     /// `None` if the group has committed no offset here.
     pub committed: Option<i64>,
+    /// The later of the last commit here and the last change of the group's members, in milliseconds since the Unix
+    /// epoch. `None` if that is unknown, as in a share group.
+    pub active_at_ms: Option<i64>,
     /// `None` if the coordinator had no memory for it.
     pub baseline: Option<Baseline>,
 }
@@ -76,17 +79,31 @@ impl GroupCoordinator {
                 (group.state(), group.len(), group.epoch())
             }
         };
+        let changed_at_ms = match group {
+            Group::Classic(group) => group.state_timestamp,
+            Group::Consumer(group) => group.epoch_timestamp,
+            Group::Share(_) => None,
+        };
         let mut partitions = Vec::new();
         for name in names {
             let Some(topic) = topics.get(name) else { continue };
             let baselines = self.baselines.get(id, name);
             partitions.extend((0..topic.partitions).map(|partition| {
                 let committed = match self.offsets.fetch(id, name, partition, false) {
-                    FetchedOffset::Committed(committed) if committed.offset >= 0 => Some(committed.offset),
+                    FetchedOffset::Committed(committed) if committed.offset >= 0 => Some(committed),
                     _ => None,
                 };
                 let baseline = baselines.map(|it| it.get(topic.id, partition));
-                Position { topic_id: topic.id, partition, committed, baseline }
+                // Old commits say nothing about members that may have just joined.
+                let is_known = changed_at_ms.is_some() || members == 0;
+                let active_at_ms = changed_at_ms.max(committed.map(|it| it.commit_timestamp)).filter(|_| is_known);
+                Position {
+                    topic_id: topic.id,
+                    partition,
+                    committed: committed.map(|it| it.offset),
+                    active_at_ms,
+                    baseline,
+                }
             }));
         }
         let is_share = matches!(group, Group::Share(_));

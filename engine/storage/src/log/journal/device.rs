@@ -24,6 +24,7 @@ use crate::io::buffer::round_down;
 use crate::io::local::{Sender, oneshot};
 use crate::io::{Instant, Io};
 use crate::limits::SEGMENT_WRITE_BYTES;
+use crate::stats::DiskStats;
 
 /// The minimum period over which the writes to a device are summed.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -136,10 +137,34 @@ pub struct NodeDevices(Mutex<BTreeMap<u64, Arc<Mutex<SharedState>>>>);
 
 impl NodeDevices {
     /// Returns one shard's handle to the device of `filesystem`. The device counts as congested from `min_load_percent`
-    /// of the usual threshold; with 0, its bandwidth is always short.
-    pub fn open(&self, filesystem: u64, min_load_percent: u32) -> Device {
+    /// of the usual threshold; with 0, its bandwidth is always short. The shard's writes are counted in `stats`.
+    pub fn open(&self, filesystem: u64, min_load_percent: u32, stats: Arc<DiskStats>) -> Device {
         let shared = self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(filesystem).or_default().clone();
-        Device(Rc::new(LocalState { shared, min_load_percent, ..LocalState::default() }))
+        Device(Rc::new(LocalState { shared, min_load_percent, stats, ..LocalState::default() }))
+    }
+}
+
+/// The union of the recent periods in which a write was in flight, as disjoint periods, oldest first.
+#[derive(Default)]
+struct BusyPeriods(VecDeque<(Instant, Instant)>);
+
+impl BusyPeriods {
+    /// Bounds the memory. A write that outlasts this many separate periods counts the earlier ones twice.
+    const MAX_PERIODS: usize = 16;
+
+    /// Adds a write that ended after all earlier ones, and returns the time by which the union has grown.
+    fn add(&mut self, mut began: Instant, ended: Instant) -> Duration {
+        let mut counted = Duration::ZERO;
+        while let Some(&(from, to)) = self.0.back().filter(|(_, to)| *to >= began) {
+            counted += to.since(from);
+            began = began.min(from);
+            self.0.pop_back();
+        }
+        if self.0.len() == Self::MAX_PERIODS {
+            self.0.pop_front();
+        }
+        self.0.push_back((began, ended));
+        ended.since(began).saturating_sub(counted)
     }
 }
 
@@ -147,6 +172,9 @@ impl NodeDevices {
 struct LocalState {
     shared: Arc<Mutex<SharedState>>,
     min_load_percent: u32,
+    stats: Arc<DiskStats>,
+    /// The periods in which a durable write was in flight.
+    busy_periods: RefCell<BusyPeriods>,
     unloaded: Cell<[Unloaded; 2]>,
     unpublished: RefCell<Totals>,
     published_at: Cell<Instant>,
@@ -195,7 +223,15 @@ impl Device {
         let mut totals = self.0.unpublished.borrow_mut();
         totals.written += bytes as u64;
         totals.busy += seconds;
-        totals.unloaded += own.per_write + own.per_byte * bytes as f64;
+        let unloaded_seconds = own.per_write + own.per_byte * bytes as f64;
+        totals.unloaded += unloaded_seconds;
+        let stats = &self.0.stats;
+        stats.written_bytes.add(bytes as u64);
+        stats.durable_writes.add(1);
+        stats.durable_bytes.add(bytes as u64);
+        stats.durable_ns.add(ended.since(began).as_nanos() as u64);
+        stats.unloaded_ns.add((unloaded_seconds * 1e9) as u64);
+        stats.busy_ns.add(self.0.busy_periods.borrow_mut().add(began, ended).as_nanos() as u64);
         if ended.since(self.0.published_at.get()) >= PUBLISH_INTERVAL {
             let mut shared = self.shared();
             unloaded = [0, 1].map(|kind| unloaded[kind].min(shared.unloaded[kind]));
@@ -237,6 +273,7 @@ impl Device {
         let per_byte = duration.as_secs_f64() / bytes.max(MIN_BACKGROUND_WRITE_BYTES) as f64;
         self.0.background_per_byte.update(|average| (7.0 * average + per_byte) / 8.0);
         self.shared().window.written += bytes as u64;
+        self.0.stats.written_bytes.add(bytes as u64);
     }
 
     /// Waits until the device's budget allows a background write, and returns the most bytes that it may have: a multiple
@@ -281,7 +318,10 @@ mod tests {
     impl Shards {
         fn new() -> Shards {
             let devices = NodeDevices::default();
-            Shards { handles: [(); 2].map(|()| devices.open(1, 100)), now: Instant::default() + 1000 * MS }
+            Shards {
+                handles: [(); 2].map(|()| devices.open(1, 100, Arc::default())),
+                now: Instant::default() + 1000 * MS,
+            }
         }
 
         /// Completes one write every `interval` for `time`, each after `latency`. Returns true if bandwidth is short.
@@ -296,6 +336,16 @@ mod tests {
             }
             self.handles[0].is_short_of_bandwidth(self.now)
         }
+    }
+
+    #[test]
+    fn overlapping_writes_count_once_as_busy_time() {
+        let mut periods = BusyPeriods::default();
+        let writes = [(0, 10), (5, 12), (20, 22), (24, 26), (18, 30), (30, 31)];
+        assert_eq!(
+            writes.map(|(began, ended)| periods.add(Instant(began), Instant(ended)).as_nanos()),
+            [10, 2, 2, 2, 8, 1]
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! A corrupt range that no other replica can repair is logged and counted in a metric. Reads of that range fail with
 //! `CORRUPT_MESSAGE`; other reads are unaffected. [`crate::log::maintenance::scrub`] performs the verification.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -32,16 +33,21 @@ pub(crate) struct Scrubber {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     repairs: Rc<Repairs>,
+    corruption: RefCell<CorruptRanges>,
 }
 
 impl Scrubber {
     pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, repairs: &Rc<Repairs>) -> Scrubber {
-        Scrubber { context: context.clone(), store: store.clone(), repairs: repairs.clone() }
+        Scrubber {
+            context: context.clone(),
+            store: store.clone(),
+            repairs: repairs.clone(),
+            corruption: RefCell::default(),
+        }
     }
 
     /// The scrub task. Verifies all logs repeatedly until the shard shuts down.
     pub(in crate::shard) async fn run_scrubber(self: Rc<Self>) {
-        let mut corruption = CorruptRanges::new();
         loop {
             let interval_ms =
                 self.context.image().broker_values(&self.context.settings).number("log.scrub.interval.ms");
@@ -50,7 +56,7 @@ impl Scrubber {
                 continue;
             };
             let began = self.context.io.now();
-            let bytes = self.scrub_all(interval, &mut corruption).await;
+            let bytes = self.scrub_all(interval).await;
             if self.context.is_shutting_down() {
                 return;
             }
@@ -60,11 +66,27 @@ impl Scrubber {
                 .housekeeping
                 .scrubbed_s
                 .set(i64::from(ceil_seconds(self.context.io.wall_clock_ms())));
-            let (took, ranges) = (self.context.io.now().since(began), corruption.values().map(Vec::len).sum::<usize>());
+            let took = self.context.io.now().since(began);
+            let ranges = self.count_corruption();
             self.report_pass(ScrubTotals { bytes, corrupt_ranges: ranges, took });
             self.context.io.sleep(Duration::from_secs(1)).await;
             self.context.sleep_config_interval(began, "log.scrub.interval.ms").await;
         }
+    }
+
+    /// Forgets the corrupt ranges that have been deleted since they were found, and returns and publishes the number of
+    /// the others.
+    pub(in crate::shard) fn count_corruption(&self) -> usize {
+        let mut corruption = self.corruption.borrow_mut();
+        corruption.retain(|id, ranges| {
+            let start =
+                self.context.partitions.borrow().get(id).map_or(i64::MAX, |it| it.log.borrow().log_start_offset());
+            ranges.retain(|range| range.end > start);
+            !ranges.is_empty()
+        });
+        let ranges = corruption.values().map(Vec::len).sum();
+        self.context.io.stats().housekeeping.corrupt_ranges.set(ranges as i64);
+        ranges
     }
 
     /// Logs the node's summary if this shard is the last to finish its pass, unless there was no data to verify.
@@ -80,7 +102,7 @@ impl Scrubber {
 
     /// Verifies the checksums of each log once, at a rate that finishes within half of `interval`. Returns the bytes
     /// read.
-    async fn scrub_all(&self, interval: Duration, corruption: &mut CorruptRanges) -> u64 {
+    async fn scrub_all(&self, interval: Duration) -> u64 {
         let yield_budget = YieldBudget::new(&self.context.io);
         // Hold ids rather than logs: a scrub takes days, and topics may be deleted meanwhile.
         let mut all: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
@@ -90,7 +112,6 @@ impl Scrubber {
             yield_budget.spend(1).await;
             size += log_of(id).map_or(0, |log| log.borrow().size_bytes());
         }
-        corruption.retain(|id, _| self.context.partitions.borrow().contains_key(id));
         // Start at a random partition, so that a frequently restarted broker still covers all of them.
         let first = self.context.io.random_u64() as usize % all.len().max(1);
         all.rotate_left(first);
@@ -103,13 +124,8 @@ impl Scrubber {
             }
             let Some(log) = log_of(&id) else { continue };
             let found = self.scrub_log(&log, &mut limiter, rate).await;
-            if found.is_empty() {
-                corruption.remove(&id)
-            } else {
-                corruption.insert(id, found)
-            };
-            let ranges = corruption.values().map(Vec::len).sum::<usize>();
-            self.context.io.stats().housekeeping.corrupt_ranges.set(ranges as i64);
+            self.corruption.borrow_mut().insert(id, found);
+            self.count_corruption();
         }
         limiter.total_bytes()
     }

@@ -85,7 +85,12 @@ impl DiskHealth {
     /// Returns true if the shard accepts appends: the journal's disk is neither full nor failed, and the shard is not
     /// stopping.
     pub(in crate::shard) fn accepts_appends(&self) -> bool {
-        !self.disk_full.get() && !self.context.failure.is_set() && !self.context.stopping.get()
+        !self.is_full_or_failed() && !self.context.stopping.get()
+    }
+
+    /// Returns true if the journal's disk is full, or a disk has failed.
+    pub(in crate::shard) fn is_full_or_failed(&self) -> bool {
+        self.disk_full.get() || self.context.failure.is_set()
     }
 
     /// Returns true if the broker may append its internal records, such as committed offsets.

@@ -35,6 +35,7 @@ use crate::shard::context::{ShardContext, logs};
 use crate::shard::message::{DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
+use crate::stats::FullReason;
 
 /// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -338,6 +339,15 @@ impl MaxDiskEnforcer {
             states.needs_details |= self.has_limit() && (state.is_short || usage.space_for_replicas() == 0);
             self.data_dirs_of(usage).into_iter().for_each(|number| self.restrict(&mut grants[number], usage, state));
         }
+        let reasons = disks.iter().flat_map(|disk| {
+            let reason = if disk.is_exhausted(true) { FullReason::Disk } else { FullReason::MaxDisk };
+            disk.data_dirs.iter().map(move |number| (*number, reason))
+        });
+        let stats = &self.context.io.stats().dirs;
+        stats.set_full(
+            reasons.filter(|(number, _)| grants[*number].is_full && self.store.data_dirs.is_active(*number)).collect(),
+        );
+        stats.is_copy_paused.set(i64::from(limits[0].paused_copy_batch > 0));
         if limits[0].paused_copy_batch > 0 && self.context.io.now() >= states.next_pause_warning {
             states.next_pause_warning = self.context.io.now() + WARNING_INTERVAL;
             tracing::warn!(

@@ -1,13 +1,13 @@
 //! Password-based decryption of private keys and PKCS#12 safes.
 //!
 //! The supported schemes are the defaults of OpenSSL and Java: PBES2 (RFC 8018), the older schemes of PKCS#12 (RFC
-//! 7292, appendix C), and that of JKS. Several are weak, but Corelog only reads them, and refusing would protect no
-//! file.
+//! 7292, appendix C), and that of JKS. Several are weak, but refusing to read them would protect no file. Corelog
+//! encrypts only the files for browsers, whose password is public.
 
 use aws_lc_rs::digest::{self, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA1_OUTPUT_LEN};
 use aws_lc_rs::hmac;
 use cbc::cipher::block_padding::Pkcs7;
-use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
+use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, BlockModeEncrypt, KeyInit, KeyIvInit};
 use pkcs8::der::{AnyRef, Decode, Reader, SliceReader};
 use pkcs8::pkcs5::pbes2::{self, Kdf};
 use pkcs8::{ObjectIdentifier as Oid, PrivateKeyInfoRef};
@@ -15,14 +15,15 @@ use rustls::pki_types::PrivateKeyDer;
 
 use super::DecodeError::{self, Malformed, TooCostly, UnsupportedAlgorithm, WrongPassword};
 
-const PBE_SHA1_3DES: Oid = Oid::new_unwrap("1.2.840.113549.1.12.1.3");
+pub(super) const PBE_SHA1_3DES: Oid = Oid::new_unwrap("1.2.840.113549.1.12.1.3");
 const PBE_SHA1_RC2_128: Oid = Oid::new_unwrap("1.2.840.113549.1.12.1.5");
 const PBE_SHA1_RC2_40: Oid = Oid::new_unwrap("1.2.840.113549.1.12.1.6");
 const JKS_KEY_PROTECTOR: Oid = Oid::new_unwrap("1.3.6.1.4.1.42.2.17.1.1");
+pub(super) const SHA1_OID: Oid = Oid::new_unwrap("1.3.14.3.2.26");
 
 /// The hash functions of a PKCS#12 MAC.
 const MAC_ALGORITHMS: [(Oid, &hmac::Algorithm); 4] = [
-    (Oid::new_unwrap("1.3.14.3.2.26"), &hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY),
+    (SHA1_OID, &hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY),
     (Oid::new_unwrap("2.16.840.1.101.3.4.2.1"), &hmac::HMAC_SHA256),
     (Oid::new_unwrap("2.16.840.1.101.3.4.2.2"), &hmac::HMAC_SHA384),
     (Oid::new_unwrap("2.16.840.1.101.3.4.2.3"), &hmac::HMAC_SHA512),
@@ -107,6 +108,30 @@ pub(super) fn verify_mac(mac: AnyRef<'_>, password: &str, contents: &[u8]) -> Re
     let (hash, iterations) = (algorithm.digest_algorithm(), iterations.first().map_or(Ok(1), |it| it.decode_as())?);
     let key = Pkcs12Kdf::new(hash, password, salt.value(), iterations)?.derive(Purpose::Mac, hash.output_len());
     hmac::verify(&hmac::Key::new(*algorithm, &key), contents, expected.value()).map_err(|_| WrongPassword)
+}
+
+/// The number of iterations in the files that Corelog writes, as in those of OpenSSL.
+pub(super) const ITERATIONS: u32 = 2048;
+
+fn writing_kdf(password: &str, salt: &[u8]) -> Pkcs12Kdf {
+    Pkcs12Kdf::new(&SHA1, password, salt, ITERATIONS).expect("the iterations are within the limit")
+}
+
+/// Encrypts `plaintext` with the scheme [`PBE_SHA1_3DES`].
+pub(super) fn encrypt_3des(password: &str, salt: &[u8], plaintext: &[u8]) -> Vec<u8> {
+    let kdf = writing_kdf(password, salt);
+    let key = kdf.derive(Purpose::Key, 24);
+    let cipher = cbc::Encryptor::<des::TdesEde3>::new_from_slices(&key, &kdf.derive(Purpose::Iv, 8));
+    let mut buffer = [plaintext, &[0; 8]].concat();
+    let padded =
+        cipher.expect("the key and the IV fit the cipher").encrypt_padded::<Pkcs7>(&mut buffer, plaintext.len());
+    padded.expect("the buffer has space for the padding").to_vec()
+}
+
+/// Returns the MAC of a PKCS#12 file over `contents`, with SHA-1.
+pub(super) fn sign_sha1(password: &str, salt: &[u8], contents: &[u8]) -> Vec<u8> {
+    let key = writing_kdf(password, salt).derive(Purpose::Mac, SHA1_OUTPUT_LEN);
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, &key), contents).as_ref().to_vec()
 }
 
 /// The key derivation function of PKCS#12 (RFC 7292, appendix B.2).

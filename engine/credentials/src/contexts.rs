@@ -6,23 +6,26 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 
-use corelog_broker::security::stores::read_file;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::did_you_mean;
+use crate::spelling::did_you_mean;
+use crate::stores::read_file;
 
 /// The address and credentials of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Context {
+pub struct Context {
+    /// The addresses of some brokers, as `HOST:PORT`.
     pub bootstrap: Vec<String>,
     /// The absolute path of a Kafka client properties file.
     pub command_config: Option<PathBuf>,
 }
 
+/// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Contexts {
+pub struct Contexts {
     /// The context that commands use by default.
     pub current: Option<String>,
+    /// The contexts by name.
     pub contexts: BTreeMap<String, Context>,
 }
 
@@ -34,7 +37,10 @@ fn path() -> Option<PathBuf> {
 
 impl Contexts {
     /// Reads the file. A missing file has no contexts.
-    pub(super) fn read() -> Result<Contexts, String> {
+    ///
+    /// # Errors
+    /// If the file cannot be read or is invalid.
+    pub fn read() -> Result<Contexts, String> {
         let Some(path) = path().filter(|path| path.exists()) else { return Ok(Contexts::default()) };
         serde_json::from_slice(&read_file(&path)?)
             .map_err(|error| format!("The file {} is invalid: {error}. Correct or delete it", path.display()))
@@ -42,8 +48,11 @@ impl Contexts {
 
     /// Changes the file and returns its new content. A lock on the directory excludes other writers, and the file is
     /// replaced atomically. Only its owner can read it.
+    ///
+    /// # Errors
+    /// If `change` fails, or the file cannot be read or written.
     #[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
-    pub(super) fn update(change: impl FnOnce(&mut Contexts) -> Result<(), String>) -> Result<Contexts, String> {
+    pub fn update(change: impl FnOnce(&mut Contexts) -> Result<(), String>) -> Result<Contexts, String> {
         let path = path().ok_or("Set HOME or XDG_CONFIG_HOME to an absolute path to save contexts")?;
         let failed = |error: io::Error| format!("Cannot write {}: {error}", path.display());
         let (dir, temporary) = (path.parent().expect("the file is in a directory"), path.with_extension("new"));
@@ -63,7 +72,10 @@ impl Contexts {
     }
 
     /// Returns the context `name`, or else the current one, if there is any.
-    pub(super) fn select(&self, name: Option<&str>) -> Result<Option<Context>, String> {
+    ///
+    /// # Errors
+    /// If that context does not exist.
+    pub fn select(&self, name: Option<&str>) -> Result<Option<Context>, String> {
         let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
         self.contexts.get(name).cloned().map(Some).ok_or_else(|| {
             let suggestion = did_you_mean(name, self.contexts.keys().map(String::as_str));

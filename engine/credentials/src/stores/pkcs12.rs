@@ -1,15 +1,16 @@
-//! Decodes PKCS#12 files (RFC 7292) in DER that are protected by a password.
+//! Decodes and encodes PKCS#12 files (RFC 7292) in DER that are protected by a password.
 //!
 //! A file is a list of *safes* and a MAC over that list. A safe, which may be encrypted, is a list of *bags*, and a bag
 //! holds one key or certificate. Keys stay encrypted here, because they may have their own password and a truststore
 //! does not need them.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use pkcs8::ObjectIdentifier as Oid;
-use pkcs8::der::{AnyRef, Decode, Encode};
+use pkcs8::der::{AnyRef, Decode, Encode, Tag, TagNumber};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::DecodeError::{self, Malformed, UnsupportedAlgorithm, WrongPassword};
-use super::encryption::{decrypt, elements, verify_mac};
+use super::encryption::{ITERATIONS, PBE_SHA1_3DES, SHA1_OID, decrypt, elements, encrypt_3des, sign_sha1, verify_mac};
 use super::{Entries, StoredKey};
 
 const DATA: Oid = Oid::new_unwrap("1.2.840.113549.1.7.1");
@@ -17,6 +18,7 @@ const ENCRYPTED_DATA: Oid = Oid::new_unwrap("1.2.840.113549.1.7.6");
 const KEY_BAG: Oid = Oid::new_unwrap("1.2.840.113549.1.12.10.1.1");
 const SHROUDED_KEY_BAG: Oid = Oid::new_unwrap("1.2.840.113549.1.12.10.1.2");
 const CERTIFICATE_BAG: Oid = Oid::new_unwrap("1.2.840.113549.1.12.10.1.3");
+const X509_CERTIFICATE: Oid = Oid::new_unwrap("1.2.840.113549.1.9.22.1");
 /// The attribute that links a key to its own certificate.
 const LOCAL_KEY_ID: Oid = Oid::new_unwrap("1.2.840.113549.1.9.21");
 /// The attribute with which Java marks a trusted certificate.
@@ -79,4 +81,51 @@ fn attributes(bag: AnyRef<'_>) -> Result<Vec<Oid>, DecodeError> {
 fn typed_content(sequence: AnyRef<'_>) -> Result<(Oid, AnyRef<'_>), DecodeError> {
     let [kind, tagged, ..] = elements(sequence)?[..] else { return Err(Malformed) };
     Ok((kind.decode_as()?, AnyRef::from_der(tagged.value())?))
+}
+
+/// Returns a PKCS#12 file with a PKCS#8 `key` and its `certificate`, both in DER.
+///
+/// The file uses 3DES and SHA-1, which all browsers and operating systems import. `password` does not protect it well.
+pub fn encode(key: &[u8], certificate: &[u8], password: &str) -> Vec<u8> {
+    fn der(value: impl Encode) -> Vec<u8> {
+        value.to_der().expect("a key and a certificate are within the size limit of DER")
+    }
+    let tagged = |tag, content: &[u8]| der(AnyRef::new(tag, content).expect("the content is within the size limit"));
+    let sequence = |parts: &[Vec<u8>]| tagged(Tag::Sequence, &parts.concat());
+    let octets = |content: &[u8]| tagged(Tag::OctetString, content);
+    let explicit = |content: &[u8]| tagged(Tag::ContextSpecific { constructed: true, number: TagNumber(0) }, content);
+    let data = |content: &[u8]| sequence(&[der(DATA), explicit(&octets(content))]);
+
+    // The certificate has a random serial number and key, so its hash is unique.
+    let hash = digest(&SHA256, certificate);
+    let (salt, key_id) = hash.as_ref().split_at(12);
+    let attributes = tagged(Tag::Set, &sequence(&[der(LOCAL_KEY_ID), tagged(Tag::Set, &octets(key_id))]));
+    let safe = |kind: Oid, content: Vec<u8>| {
+        data(&sequence(&[sequence(&[der(kind), explicit(&content), attributes.clone()])]))
+    };
+    let scheme = sequence(&[der(PBE_SHA1_3DES), sequence(&[octets(salt), der(ITERATIONS)])]);
+    let safes = sequence(&[
+        safe(CERTIFICATE_BAG, sequence(&[der(X509_CERTIFICATE), explicit(&octets(certificate))])),
+        safe(SHROUDED_KEY_BAG, sequence(&[scheme, octets(&encrypt_3des(password, salt, key))])),
+    ]);
+    let mac = sequence(&[sequence(&[der(SHA1_OID), der(AnyRef::NULL)]), octets(&sign_sha1(password, salt, &safes))]);
+    sequence(&[der(3u8), data(&safes), sequence(&[mac, octets(salt), der(ITERATIONS)])])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::{Store, Stores};
+
+    #[test]
+    fn an_encoded_file_opens_only_with_its_password() {
+        let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate is generated");
+        let bytes = encode(&pair.signing_key.serialize_der(), pair.cert.der(), "right");
+        let open = |password: &str| {
+            let keys = Store { bytes: bytes.clone(), password: Some(password.to_owned()) };
+            Stores { keys: Some(keys), ..Stores::default() }.certified_key()
+        };
+        assert_eq!(open("right").expect("the file is valid").cert, [pair.cert.der().clone()]);
+        assert!(open("wrong").is_err());
+    }
 }

@@ -17,7 +17,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::scope::Scope;
+pub use self::pkcs12::encode as encode_pkcs12;
+use crate::properties::Configs;
 
 /// Maximum size in bytes of a key, certificate or configuration file. Even a bundle of all public CAs is only about 256
 /// KiB.
@@ -39,6 +40,25 @@ pub const CONFIGS: [&str; 10] = [
 
 /// The accepted values of `ssl.keystore.type` and `ssl.truststore.type`, in any case.
 const TYPES: [&str; 3] = ["PEM", "PKCS12", "JKS"];
+
+/// The configs from which [`Stores`] are read. A broker has several levels of them, such as those of one listener.
+pub trait StoreConfigs: Sized {
+    /// Returns the value of the config `name`, or `None` if it is unset or empty.
+    fn text(&self, name: &str) -> Option<&str>;
+
+    /// Returns only the most specific level that sets any of `names`, or `None` if none does.
+    fn level_with(&self, names: &[&str]) -> Option<Self>;
+}
+
+impl StoreConfigs for &Configs {
+    fn text(&self, name: &str) -> Option<&str> {
+        self.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
+    }
+
+    fn level_with(&self, names: &[&str]) -> Option<Self> {
+        names.iter().any(|name| self.text(name).is_some()).then_some(self)
+    }
+}
 
 /// A keystore and a truststore. Equal values produce the same TLS configuration.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -97,7 +117,7 @@ impl Stores {
     ///
     /// # Errors
     /// If a store cannot be read, is configured both inline and as a file, or has an unsupported type.
-    pub fn read(scope: &Scope<'_>) -> Result<Stores, String> {
+    pub fn read(scope: &impl StoreConfigs) -> Result<Stores, String> {
         Ok(Stores {
             keys: Store::read(scope, "keystore", &["ssl.keystore.key", "ssl.keystore.certificate.chain"])?,
             key_password: scope.text("ssl.key.password").map(str::to_owned),
@@ -167,7 +187,7 @@ impl Store {
     }
 
     /// Reads the `kind` of store, `keystore` or `truststore`, from its file or from the configs named `inline`.
-    fn read(scope: &Scope<'_>, kind: &str, inline: &[&str]) -> Result<Option<Store>, String> {
+    fn read(scope: &impl StoreConfigs, kind: &str, inline: &[&str]) -> Result<Option<Store>, String> {
         let location = format!("ssl.{kind}.location");
         let Some(level) = scope.level_with(&[&[location.as_str()], inline].concat()) else { return Ok(None) };
         let texts: Vec<&str> = inline.iter().filter_map(|name| level.text(name)).collect();

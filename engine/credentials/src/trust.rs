@@ -24,7 +24,7 @@ const MIN_RSA_BITS: usize = 2048;
 const MAX_INTERMEDIATES: usize = 10;
 
 /// Returns the verifier of client certificates. Unless `is_mandatory`, it admits clients without a certificate.
-pub(super) fn client_verifier(
+pub fn client_verifier(
     trusted: &[CertificateDer<'static>],
     is_mandatory: bool,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
@@ -36,14 +36,14 @@ pub(super) fn client_verifier(
 }
 
 /// Returns the verifier of server certificates.
-pub(super) fn server_verifier(trusted: &[CertificateDer<'static>]) -> Result<Arc<dyn ServerCertVerifier>, String> {
+pub fn server_verifier(trusted: &[CertificateDer<'static>]) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let build = |roots| WebPkiServerVerifier::builder_with_provider(roots, default_provider().into()).build();
     Ok(Arc::new(Verifiers::new(trusted, build)?))
 }
 
 /// Returns a verifier that checks only the signatures of the handshake, and names the CAs of all `verifiers` to the
 /// client. Returns `None` if there are none.
-pub(super) fn deferred_verifier(verifiers: &[Arc<dyn ClientCertVerifier>]) -> Option<Arc<dyn ClientCertVerifier>> {
+pub fn deferred_verifier(verifiers: &[Arc<dyn ClientCertVerifier>]) -> Option<Arc<dyn ClientCertVerifier>> {
     let hints = verifiers.iter().flat_map(|verifier| verifier.root_hint_subjects()).cloned().collect();
     Some(Arc::new(Deferred { signatures: verifiers.first()?.clone(), hints }))
 }
@@ -96,7 +96,7 @@ impl ClientCertVerifier for Deferred {
 }
 
 /// Describes the trusted certificates that admit peers in Kafka but cannot do so here, with the remedy.
-pub(super) fn ineffective_certificates(trusted: &[CertificateDer<'_>]) -> Vec<String> {
+pub fn ineffective_certificates(trusted: &[CertificateDer<'_>]) -> Vec<String> {
     let parsed: Vec<_> = trusted.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1)).collect();
     let describe = |certificate: &X509Certificate<'_>| {
         let (subject, issuer) = (certificate.subject(), certificate.issuer());

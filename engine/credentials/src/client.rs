@@ -1,0 +1,93 @@
+//! The credentials of a client, read from the same `--command-config` file that Kafka's tools use.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use engine_runtime::scram::ScramMechanism;
+use rustls::crypto::aws_lc_rs;
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::jaas::LoginModule;
+use crate::properties::{self, Configs};
+use crate::stores::{StoreConfigs, Stores, read_file};
+use crate::trust;
+
+/// The TLS and SASL settings of a client. The default is plaintext without authentication.
+#[derive(Default)]
+pub struct Credentials {
+    /// `None` for plaintext.
+    pub tls: Option<Arc<ClientConfig>>,
+    /// `None` if the listener does not use SASL.
+    pub sasl: Option<Password>,
+}
+
+/// A login with SASL PLAIN or SCRAM.
+pub struct Password {
+    /// `None` selects PLAIN.
+    pub scram: Option<ScramMechanism>,
+    /// The name without the prefix `User:`, or the id of a delegation token.
+    pub user: String,
+    /// The password, or the token's HMAC.
+    pub password: String,
+    /// True if `user` is the id of a delegation token (KIP-48).
+    pub is_token: bool,
+}
+
+impl Credentials {
+    /// Reads a Kafka client properties file, and the stores that it names.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or a setting is missing or invalid.
+    pub fn read(path: &Path) -> Result<Credentials, String> {
+        let configs = properties::parse(&read_file(path)?)?;
+        Credentials::from_configs(&configs)
+            .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))
+    }
+
+    fn from_configs(configs: &Configs) -> Result<Credentials, String> {
+        let protocol = StoreConfigs::text(&configs, "security.protocol").unwrap_or("PLAINTEXT").to_ascii_uppercase();
+        if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&protocol.as_str()) {
+            return Err("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned());
+        }
+        let tls = protocol.ends_with("SSL").then(|| tls_config(&Stores::read(&configs)?).map(Arc::new));
+        let remedy = "SASL requires a sasl.mechanism of PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, and a sasl.jaas.config \
+             with username and password";
+        let sasl = protocol.starts_with("SASL").then(|| password(configs).ok_or(remedy.to_owned()));
+        Ok(Credentials { tls: tls.transpose()?, sasl: sasl.transpose()? })
+    }
+}
+
+fn password(configs: &Configs) -> Option<Password> {
+    let scram = match StoreConfigs::text(&configs, "sasl.mechanism")? {
+        "PLAIN" => None,
+        "SCRAM-SHA-256" => Some(ScramMechanism::Sha256),
+        "SCRAM-SHA-512" => Some(ScramMechanism::Sha512),
+        _ => return None,
+    };
+    let mut options = LoginModule::parse(StoreConfigs::text(&configs, "sasl.jaas.config")?)?.options;
+    let is_token = options.get("tokenauth").is_some_and(|is| is == "true");
+    Some(Password { scram, user: options.remove("username")?, password: options.remove("password")?, is_token })
+}
+
+/// Builds a TLS client configuration. It verifies servers with the truststore, or else the system's CAs, and presents
+/// the keystore's certificate if there is one.
+///
+/// # Errors
+/// If the stores are unusable.
+pub fn tls_config(stores: &Stores) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().expect("the provider supports its default versions");
+    let trusted = stores.server_cas()?;
+    let builder = if stores.trusted.is_some() {
+        builder.dangerous().with_custom_certificate_verifier(trust::server_verifier(&trusted)?)
+    } else {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted);
+        builder.with_root_certificates(roots)
+    };
+    Ok(match stores.keys {
+        Some(_) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(stores.certified_key()?))),
+        None => builder.with_no_client_auth(),
+    })
+}

@@ -1,0 +1,212 @@
+//! Reads a topic as a member of a consumer group, with the consumer protocol (KIP-848).
+//!
+//! The coordinator assigns the partitions, so the member only sends heartbeats and commits. Invariant: an offset is
+//! committed only after the caller has processed the records before it. A failure can repeat records, but skips none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use engine::protocol::messages::consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, RequestTopicPartitions};
+use engine::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics};
+use engine::protocol::{ApiKey, ErrorCode, Uuid};
+
+use super::client::{AdminClient, CoordinatorType, Target};
+use super::clock::{now, sleep};
+use super::connection::random_bytes;
+use super::error::{AdminError, AdminResult, check_resource};
+use super::reader::{Polled, ReadOptions, RecordReader};
+
+/// The time that the member has to give up a partition, as with Kafka's `max.poll.interval.ms`.
+const REBALANCE_TIMEOUT_MS: i32 = 300_000;
+/// The longest time between two heartbeats. It is below the coordinator's interval, so that a rebalance ends sooner.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause of a member that has no partition.
+const IDLE_PAUSE: Duration = Duration::from_millis(100);
+/// The member epochs that join and leave a group.
+const JOIN_EPOCH: i32 = 0;
+const LEAVE_EPOCH: i32 = -1;
+
+/// A member that subscribes to one topic. Dropping it leaves the group.
+pub(crate) struct GroupReader<'a> {
+    admin: &'a AdminClient,
+    group: &'a str,
+    id: String,
+    epoch: i32,
+    next_heartbeat: Instant,
+    reader: RecordReader<'a>,
+    /// The next offset to process in each assigned partition, and the offset that the group is known to have there.
+    positions: BTreeMap<i32, (i64, Option<i64>)>,
+}
+
+impl<'a> GroupReader<'a> {
+    /// Creates a member, which joins with its first poll. `options.from` applies where the group has no offset.
+    pub(crate) fn new(
+        admin: &'a AdminClient,
+        group: &'a str,
+        topic: &str,
+        options: ReadOptions,
+    ) -> AdminResult<GroupReader<'a>> {
+        Ok(GroupReader {
+            admin,
+            group,
+            id: Uuid(random_bytes()?).to_string(),
+            epoch: JOIN_EPOCH,
+            next_heartbeat: now(),
+            reader: RecordReader::unassigned(admin, admin.topic(topic)?, options)?,
+            positions: BTreeMap::new(),
+        })
+    }
+
+    fn coordinator(&self) -> Target<'a> {
+        Target::Coordinator(CoordinatorType::Group, self.group)
+    }
+
+    /// Follows the assignment, and fetches once. The caller must [commit](GroupReader::commit) before the next poll.
+    pub(crate) fn poll(&mut self, max_bytes: usize) -> AdminResult<Polled> {
+        if now() >= self.next_heartbeat {
+            let result = self.heartbeat();
+            self.rejoin_if_fenced(result)?;
+        }
+        if self.positions.is_empty() {
+            sleep(IDLE_PAUSE);
+            return Ok(Polled::default());
+        }
+        self.reader.poll(max_bytes)
+    }
+
+    /// Commits the last poll, up to the first of the `unprocessed` offsets in each partition.
+    pub(crate) fn commit(&mut self, unprocessed: impl Iterator<Item = (i32, i64)>) -> AdminResult<()> {
+        for (partition, offsets) in self.reader.remaining() {
+            self.positions.entry(partition).and_modify(|(next, _)| *next = offsets.start);
+        }
+        for (partition, offset) in unprocessed {
+            self.positions.entry(partition).and_modify(|(next, _)| *next = offset.min(*next));
+        }
+        let result = match self.send_commit() {
+            // The epoch has risen since the last heartbeat, which this one learns. It keeps the assignment.
+            Err(error) if error.code == Some(ErrorCode::StaleMemberEpoch) => {
+                self.heartbeat().and_then(|()| self.send_commit())
+            }
+            result => result,
+        };
+        self.rejoin_if_fenced(result)
+    }
+
+    fn send_commit(&mut self) -> AdminResult<()> {
+        let changed = self.positions.iter().filter(|(_, (next, committed))| *committed != Some(*next));
+        let partitions = Vec::from_iter(changed.map(|(partition, (next, _))| OffsetCommitRequestPartition {
+            partition_index: *partition,
+            committed_offset: *next,
+            ..Default::default()
+        }));
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let name = self.reader.topic().name.as_str().into();
+        let request = OffsetCommitRequest {
+            group_id: self.group.into(),
+            member_id: self.id.as_str().into(),
+            generation_id_or_member_epoch: self.epoch,
+            topics: vec![OffsetCommitRequestTopic { name, partitions, ..Default::default() }],
+            ..Default::default()
+        };
+        self.admin.change_idempotent(self.coordinator(), &request, 9..=9, |response| {
+            let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+            partitions.try_for_each(|it| check_resource(ApiKey::OffsetCommit, self.group, it.error_code, None))
+        })?;
+        self.positions.values_mut().for_each(|(next, committed)| *committed = Some(*next));
+        Ok(())
+    }
+
+    /// Gives up all partitions if the coordinator has removed this member, for example after a blocked output.
+    fn rejoin_if_fenced(&mut self, result: AdminResult<()>) -> AdminResult<()> {
+        let is_fenced =
+            |error: &AdminError| matches!(error.code, Some(ErrorCode::UnknownMemberId | ErrorCode::FencedMemberEpoch));
+        if !result.as_ref().is_err_and(is_fenced) {
+            return result;
+        }
+        self.epoch = JOIN_EPOCH;
+        self.assign(&BTreeSet::new())
+    }
+
+    fn heartbeat_request(&self, member_epoch: i32) -> ConsumerGroupHeartbeatRequest<'_> {
+        ConsumerGroupHeartbeatRequest {
+            group_id: self.group.into(),
+            member_id: self.id.as_str().into(),
+            member_epoch,
+            ..Default::default()
+        }
+    }
+
+    fn heartbeat(&mut self) -> AdminResult<()> {
+        let topic = self.reader.topic();
+        let owned = RequestTopicPartitions { topic_id: topic.id, partitions: self.positions.keys().copied().collect() };
+        let request = ConsumerGroupHeartbeatRequest {
+            rebalance_timeout_ms: REBALANCE_TIMEOUT_MS,
+            subscribed_topic_names: Some(vec![topic.name.as_str().into()]),
+            topic_partitions: Some(Some(owned).filter(|it| !it.partitions.is_empty()).into_iter().collect()),
+            ..self.heartbeat_request(self.epoch)
+        };
+        let (epoch, interval_ms, assigned) = self.admin.read(self.coordinator(), &request, 1..=1, |response| {
+            let message = response.error_message.as_deref();
+            check_resource(ApiKey::ConsumerGroupHeartbeat, self.group, response.error_code, message)?;
+            let assigned = response.assignment.as_ref().map(|assignment| {
+                let own = assignment.topic_partitions.iter().filter(|it| it.topic_id == topic.id);
+                BTreeSet::from_iter(own.flat_map(|it| it.partitions.iter().copied()))
+            });
+            Ok((response.member_epoch, response.heartbeat_interval_ms, assigned))
+        })?;
+        self.epoch = epoch;
+        self.next_heartbeat = now() + Duration::from_millis(interval_ms.max(0) as u64).min(MAX_HEARTBEAT_INTERVAL);
+        assigned.filter(|it| !it.iter().eq(self.positions.keys())).map_or(Ok(()), |it| self.assign(&it))
+    }
+
+    /// Reads exactly `partitions` from now on, and makes the next poll acknowledge that.
+    fn assign(&mut self, partitions: &BTreeSet<i32>) -> AdminResult<()> {
+        self.positions
+            .extract_if(.., |partition, _| !partitions.contains(partition))
+            .for_each(|(it, _)| self.reader.stop(it));
+        self.next_heartbeat = now();
+        let added = Vec::from_iter(partitions.iter().copied().filter(|it| !self.positions.contains_key(it)));
+        if added.is_empty() {
+            return Ok(());
+        }
+        let committed = self.committed_offsets(&added)?;
+        for (partition, start) in self.reader.start(&added, &committed)? {
+            self.positions.insert(partition, (start, committed.get(&partition).copied()));
+        }
+        Ok(())
+    }
+
+    fn committed_offsets(&self, partitions: &[i32]) -> AdminResult<BTreeMap<i32, i64>> {
+        let name = self.reader.topic().name.as_str().into();
+        let topic = OffsetFetchRequestTopics { name, partition_indexes: partitions.to_vec(), ..Default::default() };
+        let group =
+            OffsetFetchRequestGroup { group_id: self.group.into(), topics: Some(vec![topic]), ..Default::default() };
+        let request = OffsetFetchRequest { groups: vec![group], require_stable: true, ..Default::default() };
+        self.admin.read(self.coordinator(), &request, 8..=9, |response| {
+            let mut offsets = BTreeMap::new();
+            for group in &response.groups {
+                check_resource(ApiKey::OffsetFetch, self.group, group.error_code, None)?;
+                for it in group.topics.iter().flat_map(|topic| topic.partitions.iter()) {
+                    check_resource(ApiKey::OffsetFetch, self.group, it.error_code, None)?;
+                    offsets.extend((it.committed_offset >= 0).then_some((it.partition_index, it.committed_offset)));
+                }
+            }
+            Ok(offsets)
+        })
+    }
+}
+
+impl Drop for GroupReader<'_> {
+    fn drop(&mut self) {
+        if self.epoch != JOIN_EPOCH {
+            // After a failure, the coordinator removes the member at the end of its session.
+            let admin = self.admin.with_timeout(2 * MAX_HEARTBEAT_INTERVAL);
+            drop(admin.read(self.coordinator(), &self.heartbeat_request(LEAVE_EPOCH), 1..=1, |_| Ok(())));
+        }
+    }
+}

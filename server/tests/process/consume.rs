@@ -1,0 +1,116 @@
+//! Tests the groups, filters and templates of `corelog topic consume`, and Ctrl-C in `produce`.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::Stdio;
+
+use crate::broker::{Broker, Folder, await_some, signal};
+use crate::cli::{Cli, Ran};
+
+fn start(folder: &Folder, partitions: u32) -> (Broker, Cli) {
+    let broker = Broker::start(folder, "").expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    cli.ok(&format!("topic create t -p {partitions}"));
+    (broker, cli)
+}
+
+/// Writes the `numbers` as keys and values.
+fn produce(cli: &Cli, numbers: std::ops::Range<u32>) {
+    let lines = String::from_iter(numbers.map(|number| format!("{number}:{number}\n")));
+    cli.run_with_input("topic produce t --key-separator :", lines.as_bytes()).expect_status(0);
+}
+
+fn sorted(output: &str) -> Vec<u32> {
+    let mut numbers = Vec::from_iter(output.lines().filter_map(|line| line.parse().ok()));
+    numbers.sort_unstable();
+    numbers
+}
+
+#[test]
+fn a_group_continues_exactly_after_the_printed_records() {
+    let folder = Folder::new("consume-group");
+    let (_broker, cli) = start(&folder, 3);
+    produce(&cli, 0..100);
+    let output = [7, 1, 92].map(|records| cli.ok(&format!("topic consume t --group g -n {records}"))).concat();
+    assert_eq!(sorted(&output), Vec::from_iter(0..100));
+    let group = cli.json("group describe g");
+    assert!(group["lag"] == 0 && group["state"] == "Empty", "{group}");
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the members print to files")]
+fn members_share_the_partitions_and_leave_at_ctrl_c() {
+    let folder = Folder::new("consume-members");
+    let (_broker, cli) = start(&folder, 4);
+    let join = |name: &str| {
+        let output = File::create(folder.path(name)).expect("the folder is writable");
+        cli.command("topic consume t -g g").stdout(output).spawn().expect("the process runs")
+    };
+    let read = |name: &str| fs::read_to_string(folder.path(name)).expect("the file exists");
+    let await_all = |total: u32| {
+        let printed = await_some("the records", || {
+            Some(sorted(&(read("a") + &read("b")))).filter(|it| it.len() >= total as usize)
+        });
+        assert_eq!(printed, Vec::from_iter(0..total));
+    };
+    let first = join("a");
+    produce(&cli, 0..100);
+    await_some("the first member", || (!read("a").is_empty()).then_some(()));
+    let second = join("b");
+    await_some("the rebalance", || {
+        let group = cli.json("group describe g");
+        let owners = BTreeSet::from_iter(group["partitions"].as_array()?.iter().map(|it| it["member"].as_str()));
+        (owners.len() == 2 && !owners.contains(&None)).then_some(())
+    });
+    produce(&cli, 100..200);
+    await_all(200);
+    assert!(!read("b").is_empty());
+    for (member, total) in [(first, 300), (second, 0)] {
+        signal(&member, "-TERM");
+        Ran::from(member.wait_with_output().expect("the process ends")).expect_status(0);
+        if total > 0 {
+            produce(&cli, 200..total);
+            await_all(total);
+        }
+    }
+    assert_eq!(cli.json("group describe g")["state"], "Empty");
+}
+
+#[test]
+fn records_are_selected_by_json_fields_and_headers() {
+    let folder = Folder::new("consume-filters");
+    let (_broker, cli) = start(&folder, 1);
+    let values = "{\"user\": {\"id\": 42, \"name\": \"Ann\"}}\n{\"user\": {\"id\": 420}}\nnot JSON\n";
+    cli.run_with_input("topic produce t -H source=web", values.as_bytes()).expect_status(0);
+    cli.run_with_input("topic produce t -H source=app -H retry=", values.as_bytes()).expect_status(0);
+    for (filter, offsets) in [
+        ("--where user.id=42", "0 3"),
+        ("--where user.id --header retry", "3 4"),
+        ("--where user.id=42 --where user.name=Bob", ""),
+        ("-H source=web", "0 1 2"),
+        ("--grep ann", ""),
+        ("--grep ann -i", "0 3"),
+    ] {
+        assert_eq!(
+            cli.ok(&format!("topic consume t -t {{offset}} {filter}")).replace('\n', " ").trim(),
+            offsets,
+            "{filter}"
+        );
+    }
+    assert_eq!(cli.ok("topic consume t -n 1 -t {value.user.name}@{header.source}"), "Ann@web\n");
+}
+
+#[test]
+fn an_interrupted_producer_counts_its_records_and_drops_a_partial_line() {
+    let folder = Folder::new("produce-interrupted");
+    let (_broker, cli) = start(&folder, 1);
+    let mut producer = cli.command("topic produce t").stdin(Stdio::piped()).spawn().expect("the process runs");
+    let mut input = producer.stdin.take().expect("the input is a pipe");
+    input.write_all(b"one\ntwo\nthr").expect("the process reads");
+    await_some("the records", || (cli.ok("topic consume t") == "one\ntwo\n").then_some(()));
+    signal(&producer, "-TERM");
+    let ran = Ran::from(producer.wait_with_output().expect("the process ends")).expect_status(130);
+    assert_eq!(ran.stderr, "corelog: Interrupted. Wrote 2 records to t.\n");
+    assert_eq!(cli.ok("topic consume t"), "one\ntwo\n");
+}

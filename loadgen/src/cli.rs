@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use credentials::target::ClusterFlags;
 use serde::Serialize;
 
 use crate::load::schedule::Arrival;
 use crate::security::SecurityArgs;
 use crate::thresholds::Threshold;
-use crate::units::{parse_positive_seconds, parse_rate, parse_seconds, parse_size};
+use crate::units::{parse_positive_seconds, parse_rate, parse_seconds, parse_size, parse_time};
 use crate::workload::{Acks, Compression, Payload};
 
 const EXAMPLES: &str = "Examples:
@@ -18,6 +19,7 @@ const EXAMPLES: &str = "Examples:
   loadgen run --rate 50k --fail-if 'p99>10ms'    A latency gate
   loadgen sweep --html sweep.html                Latency against throughput, up to saturation
   loadgen compare a.json b.json --html ab.html   Runs that were saved with --json
+  loadgen merge a.json b.json --html sum.html    Runs that began at the same --start-at
 
 Exit status: 0 passed, 1 failed, 2 invalid options, 3 a --fail-if condition was met, 130 interrupted.";
 
@@ -44,6 +46,8 @@ pub(crate) enum Command {
     Sweep(SweepArgs),
     /// Compare runs or sweeps that were saved with --json
     Compare(CompareArgs),
+    /// Add the results of runs that took place at the same time, such as on several machines
+    Merge(MergeArgs),
     /// List the built-in workloads, or print one as a workload file
     List {
         /// The workload to print
@@ -58,9 +62,9 @@ pub(crate) enum Command {
 #[derive(Debug, Clone, Args, Serialize)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectionArgs {
-    /// Address of a broker, or several separated by commas
-    #[arg(short, long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
-    pub(crate) bootstrap: String,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) cluster: ClusterFlags,
     /// Fail the run if an acknowledgement, a new leader or a missing record takes longer than this
     #[arg(long, alias = "ack-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_positive_seconds)]
     #[serde(rename = "ack_timeout")]
@@ -73,7 +77,8 @@ pub(crate) struct ConnectionArgs {
 #[derive(Debug, Clone, Args, Serialize)]
 #[command(next_help_heading = "CPUs")]
 pub(crate) struct CpuArgs {
-    /// CPUs to run on, such as 0,2-3, with one thread pinned to each [default: one unpinned thread]
+    /// CPUs to run on, such as 0,2-3, with one thread pinned to each [default: one unpinned thread; with
+    /// autoSize, one thread per shard on the CPUs that the broker does not use]
     #[arg(long, value_name = "LIST")]
     pub(crate) cores: Option<IndexList>,
     /// How long an idle thread busy-polls before sleeping. Improves timing precision at the cost of CPU time
@@ -84,7 +89,7 @@ pub(crate) struct CpuArgs {
     pub(crate) broker_pid: Vec<u32>,
 }
 
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Reports")]
 pub(crate) struct ReportArgs {
     /// Write a self-contained page with charts
@@ -123,7 +128,12 @@ pub(crate) struct RunArgs {
     /// How long to run before measuring
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub(crate) warmup: Option<f64>,
-    /// Stop after this volume of record values, before replication [default: 2GB for a built-in workload]
+    /// Start at this time, together with other processes; see `loadgen merge`. In UTC, such as 2027-01-31T12:00:00Z, or
+    /// in seconds since the Unix epoch
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(crate) start_at: Option<u64>,
+    /// Stop after this volume of record values, before replication [default: with autoSize, a quarter of the
+    /// free disk space; for another built-in workload, 2GB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<u64>)]
     pub(crate) max_bytes: Option<u64>,
     /// Change a key of the workload, such as messageSize=4KiB or acks=1; see `loadgen list simple`. May be repeated
@@ -174,6 +184,33 @@ pub(crate) struct CompareArgs {
     pub(crate) html: Option<PathBuf>,
 }
 
+#[derive(Debug, Clone, Args)]
+pub(crate) struct MergeArgs {
+    /// Result files of runs, saved with --json
+    #[arg(value_name = "FILE", required = true, num_args = 2..)]
+    pub(crate) results: Vec<PathBuf>,
+    /// Write a self-contained page with charts
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Write the merged result, which `loadgen compare` reads
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Write the latency distribution in HdrHistogram text format, in milliseconds
+    #[arg(long, value_name = "FILE")]
+    hgrm: Option<PathBuf>,
+}
+
+impl MergeArgs {
+    pub(crate) fn reports(&self) -> ReportArgs {
+        ReportArgs {
+            html: self.html.clone(),
+            json: self.json.clone(),
+            hgrm: self.hgrm.clone(),
+            ..ReportArgs::default()
+        }
+    }
+}
+
 // Options shared by `produce` and `consume`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Common {
@@ -192,6 +229,11 @@ pub(crate) struct Common {
     /// How long to run before measuring
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_seconds)]
     pub(crate) warmup: f64,
+    /// Start at this time, together with other processes; see `loadgen merge`. In UTC, such as 2027-01-31T12:00:00Z, or
+    /// in seconds since the Unix epoch
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[serde(skip)]
+    pub(crate) start_at: Option<u64>,
     /// Stop after this many records, including warm-up. When producing, the count is rounded up to whole requests
     #[arg(long, value_name = "N", value_parser = parse_size::<u64>)]
     pub(crate) records: Option<u64>,

@@ -1,5 +1,6 @@
 //! Describes this machine and its processes, from `/proc` and `/sys`. No load thread calls this module.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -34,6 +35,62 @@ pub(crate) fn runnable_seconds(prefix: &str) -> f64 {
         .filter(|thread| read(thread.join("comm")).is_some_and(|name| name.starts_with(prefix)));
     let nanoseconds = |stat: String| stat.split(' ').take(2).filter_map(|field| field.parse::<f64>().ok()).sum::<f64>();
     threads.filter_map(|thread| read(thread.join("schedstat"))).map(nanoseconds).sum::<f64>() / 1e9
+}
+
+/// Returns the CPUs on which this process may run.
+pub(crate) fn allowed_cpus() -> BTreeSet<usize> {
+    core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|cpu| cpu.id).collect()
+}
+
+/// The counters of this machine's CPUs and network interfaces at one moment.
+pub(crate) struct Activity {
+    /// The idle and the total time of each CPU, in clock ticks.
+    cpus: BTreeMap<usize, (u64, u64)>,
+    /// The received and the sent bytes of each interface.
+    interfaces: BTreeMap<String, [u64; 2]>,
+}
+
+impl Activity {
+    pub(crate) fn now() -> Activity {
+        let numbers =
+            |text: &str| Vec::from_iter(text.split_whitespace().filter_map(|field| field.parse::<u64>().ok()));
+        let cpu = |line: &str| {
+            let (index, times) = line.strip_prefix("cpu")?.split_once(' ')?;
+            // The fourth and fifth times are idle and iowait. Those after the eighth are part of the first two.
+            let times = numbers(times);
+            Some((index.parse().ok()?, (times.get(3..5)?.iter().sum(), times.iter().take(8).sum())))
+        };
+        let interface = |line: &str| {
+            let (name, counters) = line.split_once(':')?;
+            let counters = numbers(counters);
+            Some((name.trim().to_owned(), [*counters.first()?, *counters.get(8)?]))
+        };
+        Activity {
+            cpus: read("/proc/stat").unwrap_or_default().lines().filter_map(cpu).collect(),
+            interfaces: read("/proc/net/dev").unwrap_or_default().lines().filter_map(interface).collect(),
+        }
+    }
+
+    /// Returns the share of the time since `earlier` in which `cpu` ran any process or the kernel.
+    pub(crate) fn cpu_busy(&self, earlier: &Activity, cpu: usize) -> Option<f64> {
+        let (idle, total) = self.cpus.get(&cpu)?;
+        let (earlier_idle, earlier_total) = earlier.cpus.get(&cpu)?;
+        let elapsed = total.checked_sub(*earlier_total).filter(|&ticks| ticks > 0)?;
+        Some(1.0 - idle.saturating_sub(*earlier_idle) as f64 / elapsed as f64)
+    }
+
+    /// Returns each interface with a known speed: its name, the bytes since `earlier` in its busier direction, and its
+    /// speed in bytes per second.
+    pub(crate) fn traffic(&self, earlier: &Activity) -> Vec<(String, u64, f64)> {
+        let traffic = |(name, now): (&String, &[u64; 2])| {
+            let bytes =
+                now.iter().zip(earlier.interfaces.get(name)?).map(|(now, then)| now.saturating_sub(*then)).max()?;
+            let megabits =
+                read(format!("/sys/class/net/{name}/speed"))?.parse::<u32>().ok().filter(|&speed| speed > 0)?;
+            Some((name.clone(), bytes, f64::from(megabits) * 1e6 / 8.0))
+        };
+        self.interfaces.iter().filter_map(traffic).collect()
+    }
 }
 
 fn read(path: impl AsRef<Path>) -> Option<String> {

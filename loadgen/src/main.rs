@@ -3,17 +3,21 @@
 //! Each of the [`commands`] turns its [`cli`] options or its [`workload`] into a plan. [`load`] executes the plan with
 //! the Kafka client of [`engine_client`]. The outcome is a [`result`], from which every [`report`] is made.
 //!
-//! loadgen must treat every broker alike, so it knows only Kafka's protocol and none of Corelog's storage engine. Start
+//! loadgen must load every broker alike, so it knows none of Corelog's storage engine. Its only request outside of
+//! Kafka's protocol reads the statistics of the [`brokers`], which serve for [`sizing`] and to find the [`limit`]. Start
 //! from [`load::Plan`] and [`result::RunResult`].
 
+mod brokers;
 mod cli;
 mod commands;
 mod histogram;
 mod host;
+mod limit;
 mod load;
 mod report;
 mod result;
 mod security;
+mod sizing;
 mod thresholds;
 mod units;
 mod workload;
@@ -24,7 +28,7 @@ use clap::Parser;
 use engine_runtime::io::linux::{self, IoBackend};
 
 use cli::{Cli, Command};
-use commands::{Status, compare, run, standalone, sweep};
+use commands::{Status, compare, merge, run, standalone, sweep};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -39,6 +43,7 @@ fn main() -> ExitCode {
         Command::Run(args) => run::run(&args),
         Command::Sweep(args) => sweep::run(&args),
         Command::Compare(args) => compare::run(&args),
+        Command::Merge(args) => merge::run(&args),
         Command::List { name } => commands::list(name.as_deref()),
         Command::Produce(args) => standalone::produce(&args),
         Command::Consume(args) => standalone::consume(&args),

@@ -2,6 +2,7 @@
 //!
 //! Times that end in `_s` count from the start of the warm-up. MB and GB are decimal, and count only record values.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,9 +14,11 @@ use crate::histogram::Summary;
 use crate::host::Machine;
 
 /// Increases when a field is removed or changes its meaning, but not when one is added.
-pub(crate) const FORMAT_VERSION: u64 = 1;
+pub(crate) const FORMAT_VERSION: u64 = 2;
 /// Number of failure messages that are kept. Further failures are only counted.
 const MAX_FAILURE_MESSAGES: usize = 20;
+/// A run must reach this share of its offered rate to keep up.
+const SUSTAINED_SHARE: f64 = 0.95;
 
 /// Returns `value / unit`, or `None` if `unit` is not positive.
 pub(crate) fn per(value: f64, unit: f64) -> Option<f64> {
@@ -28,6 +31,8 @@ pub(crate) struct RunResult {
     /// The version of loadgen.
     pub(crate) version: String,
     pub(crate) command_line: Vec<String>,
+    /// A random name for the run. A merged result has those of all its runs.
+    pub(crate) ids: Vec<String>,
     #[serde(flatten)]
     pub(crate) setup: Setup,
     pub(crate) machine: Machine,
@@ -35,12 +40,15 @@ pub(crate) struct RunResult {
     /// True if there is no failure and no threshold is violated.
     pub(crate) ok: bool,
     pub(crate) thresholds: Vec<ThresholdResult>,
+    /// The reasons why the result is unfit for a comparison.
+    pub(crate) caveats: Vec<String>,
+    pub(crate) limit: Limit,
     #[serde(flatten)]
     pub(crate) measured: Measurements,
 }
 
 /// The description of a run.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Setup {
     /// `run`, `produce` or `consume`.
     pub(crate) command: String,
@@ -48,6 +56,8 @@ pub(crate) struct Setup {
     pub(crate) name: String,
     /// The cluster, topics and clients in words, each with a label.
     pub(crate) overview: Vec<(String, String)>,
+    /// The facts about the cluster and the load threads that a comparison checks for differences, each with a label.
+    pub(crate) environment: Vec<(String, String)>,
     /// All workload keys or options, including defaults.
     pub(crate) settings: Map<String, Value>,
     pub(crate) seed: u64,
@@ -67,6 +77,10 @@ pub(crate) struct Measurements {
     pub(crate) interrupted: bool,
     /// Whether a backlog kept growing. This is also one of the failures.
     pub(crate) overloaded: bool,
+    /// Whether that backlog was the consumers'.
+    pub(crate) consumers_behind: bool,
+    /// The share of the time in which loadgen's own threads ran or waited for a CPU.
+    pub(crate) loadgen_busy: f64,
     /// Whether loadgen's own threads were almost always running or waiting for a CPU.
     pub(crate) loadgen_saturated: bool,
     /// `None` for a closed loop.
@@ -83,6 +97,10 @@ pub(crate) struct Measurements {
     pub(crate) scheduling_delay: Option<Summary>,
     pub(crate) broker_cpu: Option<Cpu>,
     pub(crate) own_cpu: Option<Cpu>,
+    /// `None` unless the brokers report statistics, as Corelog does.
+    pub(crate) cluster: Option<ClusterLoad>,
+    /// The fullest network link of loadgen's machine. `None` for local brokers, or if no link has a known speed.
+    pub(crate) link: Option<LinkLoad>,
     pub(crate) gaps: Vec<Gap>,
     pub(crate) retried_batches: u64,
     /// Whether batches were retried without idempotence. Such duplicates are not failures.
@@ -101,6 +119,14 @@ impl Measurements {
     /// Returns the most detailed time series.
     pub(crate) fn rows(&self) -> &[Row] {
         if self.timeline.is_empty() { &self.series } else { &self.timeline }
+    }
+
+    /// Returns true if an open loop sustained its rate. A stall at the very end lowers the rate too, but unlike saturation
+    /// it leaves the median latency low.
+    pub(crate) fn keeps_up(&self) -> bool {
+        let max_median_ms = self.throughput.seconds * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
+        let has_rate = self.throughput.records_per_s >= self.offered_records_per_s.map(|rate| rate * SUSTAINED_SHARE);
+        !self.overloaded && (has_rate || self.latency.p50_ms.is_some_and(|ms| ms < max_median_ms))
     }
 
     pub(crate) fn longest_gap_s(&self) -> f64 {
@@ -128,6 +154,139 @@ pub(crate) struct Cpu {
     pub(crate) cores: f64,
     pub(crate) per_gb: Option<f64>,
     pub(crate) per_million_records: Option<f64>,
+}
+
+impl Cpu {
+    /// Adds the costs per volume of `throughput`.
+    pub(crate) fn new(seconds: f64, cores: f64, throughput: &Throughput) -> Cpu {
+        let per_gb = per(seconds, throughput.bytes as f64 / 1e9);
+        Cpu { seconds, cores, per_gb, per_million_records: per(seconds, throughput.records as f64 / 1e6) }
+    }
+}
+
+/// The load of the brokers, from their own statistics. A field named `busy` is a share of the time, from 0 to 1.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ClusterLoad {
+    pub(crate) cores: Vec<CoreLoad>,
+    pub(crate) disks: Vec<DiskLoad>,
+    /// The period of one element of `busy_percent`. These series begin with the warm-up.
+    pub(crate) column_s: f64,
+    /// The mean time of a Produce request inside a broker.
+    pub(crate) produce_ms: Option<f64>,
+    /// The time of a small request to the most distant broker, before the run.
+    pub(crate) round_trip_ms: f64,
+    /// The mean number of connections that a quota held back.
+    pub(crate) throttled_connections: f64,
+    /// Whether the load threads could run on the CPUs of shards.
+    pub(crate) shares_cpus: bool,
+}
+
+impl ClusterLoad {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &CoreLoad> {
+        self.cores.iter().filter(|core| core.shard.is_some())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CoreLoad {
+    pub(crate) broker: i32,
+    pub(crate) host: IpAddr,
+    /// `None` for the metadata core.
+    pub(crate) shard: Option<usize>,
+    pub(crate) cpu: Option<usize>,
+    /// Without busy-polling.
+    pub(crate) busy: f64,
+    /// The load of the whole CPU, with other processes and the kernel. Known only on loadgen's own machine.
+    pub(crate) cpu_busy: Option<f64>,
+    /// The requests of the core's connections.
+    pub(crate) received_mb_per_s: f64,
+    /// The batches of the core's replicas.
+    pub(crate) appended_mb_per_s: f64,
+    pub(crate) busy_percent: Vec<Option<u8>>,
+}
+
+impl CoreLoad {
+    pub(crate) fn name(&self) -> String {
+        let role = self.shard.map_or("metadata".to_owned(), |shard| format!("shard {shard}"));
+        let cpu = self.cpu.map(|cpu| format!(" on CPU {cpu}")).unwrap_or_default();
+        format!("broker {} {role}{cpu}", self.broker)
+    }
+}
+
+/// One filesystem of a broker. The fields about writes are means over those for which producers wait.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct DiskLoad {
+    pub(crate) broker: i32,
+    pub(crate) path: String,
+    /// With at least one such write in flight. A disk that serves writes in parallel may still take more.
+    pub(crate) busy: f64,
+    /// All writes of records, including those in the background.
+    pub(crate) mb_per_s: f64,
+    pub(crate) writes_in_flight: f64,
+    pub(crate) write_ms: f64,
+    pub(crate) write_bytes: f64,
+    /// The time of the writes, divided by their time on an idle disk.
+    pub(crate) slowdown: f64,
+    pub(crate) busy_percent: Vec<Option<u8>>,
+}
+
+impl DiskLoad {
+    pub(crate) fn name(&self) -> String {
+        format!("broker {} disk {}", self.broker, self.path)
+    }
+}
+
+/// The traffic of a network interface in its busier direction.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LinkLoad {
+    pub(crate) interface: String,
+    pub(crate) mb_per_s: f64,
+    pub(crate) max_mb_per_s: f64,
+}
+
+impl LinkLoad {
+    pub(crate) fn share(&self) -> f64 {
+        self.mb_per_s / self.max_mb_per_s
+    }
+}
+
+/// The verdict on what limited a run.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Limit {
+    pub(crate) resource: Resource,
+    pub(crate) evidence: String,
+    /// The next thing to try.
+    pub(crate) next: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Resource {
+    Disk,
+    AllCores,
+    OneCore,
+    Network,
+    InFlight,
+    Loadgen,
+    Quota,
+    OfferedRate,
+    Unknown,
+}
+
+impl Resource {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Resource::Disk => "the disk",
+            Resource::AllCores => "all cores",
+            Resource::OneCore => "one core",
+            Resource::Network => "the network",
+            Resource::InFlight => "the requests in flight",
+            Resource::Loadgen => "loadgen itself",
+            Resource::Quota => "a quota",
+            Resource::OfferedRate => "the offered rate",
+            Resource::Unknown => "unknown",
+        }
+    }
 }
 
 /// The statistics of one interval. A latency belongs to the interval in which it ends.
@@ -207,6 +366,10 @@ pub(crate) struct SweepResult {
     pub(crate) ok: bool,
     /// Why the sweep ended.
     pub(crate) conclusion: String,
+    /// The reasons why the highest sustained rate is unfit for a comparison.
+    pub(crate) caveats: Vec<String>,
+    /// That of the lowest rate that was not sustained, or else of the highest rate.
+    pub(crate) limit: Limit,
     /// In ascending order of the offered rate. Never empty.
     pub(crate) steps: Vec<Step>,
 }
@@ -215,6 +378,13 @@ pub(crate) struct SweepResult {
 pub(crate) struct Step {
     pub(crate) sustained: bool,
     pub(crate) run: RunResult,
+}
+
+impl Step {
+    /// Returns true if the step ran to its end, and was not sustained.
+    pub(crate) fn is_saturated(&self) -> bool {
+        !self.sustained && !self.run.measured.interrupted
+    }
 }
 
 impl SweepResult {

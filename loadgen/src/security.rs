@@ -1,17 +1,15 @@
 //! The options for TLS and SASL, and the files that they name.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result};
 use clap::{Args, ValueEnum};
+use credentials::client::{self, Password, tls_config};
+use credentials::stores::{Store, Stores, read_file};
 use engine_client::sasl::Credentials;
 use engine_client::security::Security;
 use engine_runtime::scram::ScramMechanism;
-use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
@@ -48,13 +46,23 @@ pub(crate) struct SecurityArgs {
 }
 
 impl SecurityArgs {
-    /// Reads the certificates and the password.
-    pub(crate) fn load(&self) -> Result<Security> {
-        let uses_tls = self.tls || self.tls_ca.is_some() || self.tls_cert.is_some();
-        Ok(Security {
-            tls: uses_tls.then(|| self.tls_config()).transpose()?.map(Arc::new),
-            credentials: self.user.clone().map(|user| self.credentials(user)).transpose()?,
-        })
+    /// Reads the certificates and the password. The TLS options replace the TLS settings of `--command-config`, which
+    /// are in `configured`, and `--user` replaces its SASL settings.
+    pub(crate) fn load(&self, configured: client::Credentials) -> Result<Security> {
+        let tls = match self.tls || self.tls_ca.is_some() || self.tls_cert.is_some() {
+            true => Some(Arc::new(self.stores().and_then(|stores| tls_config(&stores)).map_err(Error::msg)?)),
+            false => configured.tls,
+        };
+        let credentials = match &self.user {
+            Some(user) => Some(self.credentials(user.clone())?),
+            None => configured.sasl.map(|Password { scram, user, password, is_token }| Credentials {
+                scram,
+                user,
+                password,
+                is_token,
+            }),
+        };
+        Ok(Security { tls, credentials })
     }
 
     fn credentials(&self, user: String) -> Result<Credentials> {
@@ -70,27 +78,11 @@ impl SecurityArgs {
             Mechanism::ScramSha256 => Some(ScramMechanism::Sha256),
             Mechanism::ScramSha512 => Some(ScramMechanism::Sha512),
         };
-        Ok(Credentials { scram, user, password })
+        Ok(Credentials { scram, user, password, is_token: false })
     }
 
-    fn tls_config(&self) -> Result<ClientConfig> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match &self.tls_ca {
-            Some(path) => read_certificates(path)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        });
-        ensure!(!roots.is_empty(), "found no CA certificate; pass a PEM file with --tls-ca");
-        let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-        let Some(path) = &self.tls_cert else { return Ok(builder.with_no_client_auth()) };
-        let key =
-            PrivateKeyDer::from_pem_file(path).with_context(|| format!("cannot read a key from {}", path.display()))?;
-        Ok(builder.with_client_auth_cert(read_certificates(path)?, key)?)
+    fn stores(&self) -> Result<Stores, String> {
+        let read = |path: &Option<PathBuf>| path.as_deref().map(|path| read_file(path).map(Store::new)).transpose();
+        Ok(Stores { keys: read(&self.tls_cert)?, key_password: None, trusted: read(&self.tls_ca)? })
     }
-}
-
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .with_context(|| format!("cannot read {}", path.display()))
 }

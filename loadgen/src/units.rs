@@ -1,6 +1,7 @@
 //! Parses and formats durations, sizes and counts.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The longest duration that an option may have.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 86_400);
@@ -23,6 +24,16 @@ pub(crate) fn parse_seconds(text: &str) -> Result<f64, String> {
 /// Like [`parse_seconds`], but rejects zero.
 pub(crate) fn parse_positive_seconds(text: &str) -> Result<f64, String> {
     Some(parse_seconds(text)?).filter(|&seconds| seconds > 0.0).ok_or_else(|| "the duration must be above 0".into())
+}
+
+/// Parses an RFC 3339 time in UTC, or seconds since the Unix epoch. Returns milliseconds since the epoch.
+pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    let since_epoch = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_rfc3339_weak(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()),
+    };
+    let ms = since_epoch.and_then(|time| u64::try_from(time.as_millis()).ok());
+    ms.ok_or_else(|| "expected a time in UTC such as 2027-01-31T12:00:00Z, or seconds since the Unix epoch".into())
 }
 
 /// Parses a size or a count: `100`, `50k`, `64KiB` or `2GB`.
@@ -82,6 +93,21 @@ pub(crate) fn bytes(value: u64) -> String {
     format!("{} {unit}", number(value as f64 / scale))
 }
 
+/// Formats a share from 0 to 1, such as `85%`.
+pub(crate) fn percent(share: f64) -> String {
+    format!("{:.0}%", share * 100.0)
+}
+
+/// Formats `CPU 3` or `CPUs 0-3,8`, without repeats.
+pub(crate) fn cpu_list(cpus: impl IntoIterator<Item = usize>) -> String {
+    let cpus = Vec::from_iter(BTreeSet::from_iter(cpus));
+    let ranges = cpus.chunk_by(|a, b| a + 1 == *b).map(|range| match range {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => range[0].to_string(),
+    });
+    format!("CPU{} {}", if cpus.len() == 1 { "" } else { "s" }, Vec::from_iter(ranges).join(","))
+}
+
 /// Formats `1 topic` or `2 topics`.
 pub(crate) fn plural(n: usize, noun: &str) -> String {
     format!("{} {noun}{}", count(n as f64), if n == 1 { "" } else { "s" })
@@ -98,6 +124,7 @@ mod tests {
         assert_eq!(["0.5", "50k", "1M/s"].map(parse_rate), [0.5, 5e4, 1e6].map(Ok));
         assert!(["-1", "nan", "soon", "31days"].iter().all(|text| parse_duration(text).is_err()));
         assert!(["-1", "inf", "10MB/s"].iter().all(|text| parse_rate(text).is_err()));
+        assert_eq!(["86400.5", "1970-01-02T00:00:00.5Z"].map(parse_time), [Ok(86_400_500), Ok(86_400_500)]);
         assert!(parse_size::<i32>("4GB").is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! Workloads: the file format of the OpenMessaging benchmark, extended with client settings, and the built-in files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
@@ -82,7 +82,11 @@ pub(crate) struct Workload {
     #[serde(deserialize_with = "size")]
     pub(crate) max_bytes: u64,
     pub(crate) sweep: bool,
+    pub(crate) auto_size: bool,
     pub(crate) seed: u64,
+    /// The keys that the command line has set, and `maxBytes` if the file has.
+    #[serde(skip)]
+    overridden: BTreeSet<String>,
     /// The contents of `payload_file`.
     #[serde(skip)]
     payload_bytes: Vec<u8>,
@@ -125,6 +129,8 @@ impl Default for Workload {
             warmup: Time(Duration::from_secs(2)),
             max_bytes: 0,
             sweep: false,
+            auto_size: false,
+            overridden: BTreeSet::new(),
             seed: 1,
             payload_bytes: Vec::new(),
             warnings: Vec::new(),
@@ -169,9 +175,16 @@ impl Workload {
         for (key, value) in overrides {
             set_key(&mut keys, key, serde_norway::from_str(value).with_context(|| format!("--set {key}"))?)?;
         }
-        let workload: Workload = serde_json::from_value(keys.into())?;
+        let mut workload: Workload = serde_json::from_value(keys.into())?;
+        workload.overridden.extend(overrides.iter().map(|(key, _)| key.clone()));
+        workload.overridden.extend(file.keys().filter(|key| *key == "maxBytes").cloned());
         workload.validate()?;
         Ok(workload)
+    }
+
+    /// Returns true if `autoSize` must leave `key` as it is.
+    pub(crate) fn is_overridden(&self, key: &str) -> bool {
+        self.overridden.contains(key)
     }
 
     /// Returns every key with its value.
@@ -191,7 +204,7 @@ impl Workload {
         }
     }
 
-    fn validate(&self) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         ensure!(self.topics >= 1 && self.partitions_per_topic >= 1, "topics and partitionsPerTopic must be at least 1");
         ensure!(self.producers_per_topic >= 1, "producersPerTopic must be at least 1");
         let consumers = self.subscriptions_per_topic.saturating_mul(self.consumer_per_subscription);

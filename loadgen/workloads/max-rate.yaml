@@ -1,4 +1,5 @@
 description: "A sweep of 100 B records up to saturation"
+autoSize: true
 partitionsPerTopic: 12
 messageSize: 100
 producersPerTopic: 3

@@ -35,4 +35,5 @@ duration: 10s                       # or testDurationMinutes
 warmup: 2s                          # or warmupDurationMinutes
 # maxBytes: 0                       # no limit; built-in workloads have 2GB
 # sweep: false                      # true makes `loadgen run` behave like `loadgen sweep`
+# autoSize: false                   # true fits partitions, clients, threads and maxBytes to the cluster
 # seed: 1

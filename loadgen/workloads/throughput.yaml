@@ -1,4 +1,5 @@
 description: "As many 1 KiB records as the cluster accepts (closed loop)"
+autoSize: true
 partitionsPerTopic: 12
 messageSize: 1KiB
 producersPerTopic: 3

@@ -28,10 +28,14 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
     for (label, sweep) in &sweeps {
         report::print(&format!("{label}: {}", summary::sweep_verdict(sweep)));
     }
-    report::print(&terminal::table(&summary::comparison(&runs)));
+    let caveats = summary::caveats(&runs, &sweeps);
+    report::print(&terminal::table(&summary::comparison(&runs, &sweeps)));
     let differences = summary::differences(&runs);
     if !differences.rows.is_empty() {
         report::print(&format!("\n{}", terminal::table(&differences)));
+    }
+    if !caveats.is_empty() {
+        report::print(&caveats.iter().map(|text| format!("\n{}", terminal::warning(text))).collect::<String>());
     }
     report::save(&args.html, || html::comparison(&runs, &sweeps))?;
     Ok(Status::Passed)

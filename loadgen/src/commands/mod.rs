@@ -1,24 +1,29 @@
 //! The subcommands, and the steps that they have in common.
 
 pub(crate) mod compare;
+pub(crate) mod merge;
 pub(crate) mod run;
 pub(crate) mod standalone;
 pub(crate) mod sweep;
 
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 use engine_client::{Broker, Cluster, metadata};
+use engine_runtime::io::linux::wall_clock_ms;
 use wire::record::Codec;
 
+use crate::brokers::Survey;
 use crate::cli::{ConnectionArgs, CpuArgs, ReportArgs};
 use crate::host::{self, Machine};
+use crate::limit;
 use crate::load::producer::{Batching, ProducerSettings};
 use crate::load::{self, Plan, with_client};
 use crate::report::progress::Progress;
 use crate::report::{self, hlog, html, terminal};
 use crate::result::{FORMAT_VERSION, RunResult, Setup};
-use crate::units::{count, number, plural, short_ms};
+use crate::units::{count, cpu_list, number, plural, short_ms};
 use crate::workload::{self, Workload};
 
 /// The exit status. clap uses 2 for invalid options.
@@ -43,22 +48,51 @@ pub(crate) fn list(name: Option<&str>) -> Result<Status> {
     Ok(Status::Passed)
 }
 
-/// Logs in and finds all brokers.
-fn connect(args: &ConnectionArgs) -> Result<Cluster> {
+/// The cluster under test.
+struct Connected {
+    cluster: Cluster,
+    survey: Survey,
+    /// The bootstrap addresses, and the context that they come from.
+    name: String,
+}
+
+/// Logs in, and finds and surveys all brokers.
+fn connect(args: &ConnectionArgs) -> Result<Connected> {
+    let target = args.cluster.resolve().map_err(Error::msg)?;
     let bootstrap = Cluster {
-        brokers: args.bootstrap.split(',').map(Broker::parse).collect::<Result<_>>()?,
-        security: args.security.load()?.into(),
+        brokers: target.bootstrap.iter().map(|address| Broker::parse(address)).collect::<Result<_>>()?,
+        security: args.security.load(target.credentials)?.into(),
         timeout: Duration::from_secs_f64(args.timeout),
     };
     let brokers =
         with_client(&bootstrap, async |client| load::interruptible(client, metadata::discover(client)).await)?;
-    Ok(Cluster { brokers, ..bootstrap })
+    let cluster = Cluster { brokers, ..bootstrap };
+    let context = target.context.map(|name| format!(" (context {name})")).unwrap_or_default();
+    Ok(Connected { survey: survey(&cluster)?, cluster, name: target.bootstrap.join(",") + &context })
+}
+
+fn survey(cluster: &Cluster) -> Result<Survey> {
+    with_client(cluster, async |client| {
+        load::interruptible(client, Survey::take(client, &client.cluster.brokers)).await
+    })
+}
+
+/// Rejects a `--start-at` that has passed, or is too distant for idle connections to stay open.
+fn check_start_time(start_at_ms: Option<u64>) -> Result<()> {
+    const MAX_WAIT_S: f64 = 480.0;
+    let Some(ms) = start_at_ms else { return Ok(()) };
+    let wait_s = (ms as f64 - wall_clock_ms() as f64) / 1e3;
+    ensure!(wait_s > 0.0, "--start-at was {} s ago; it must be in the future, in UTC", number(-wait_s));
+    ensure!(wait_s <= MAX_WAIT_S, "--start-at is in {} s; it must be within {MAX_WAIT_S} s, in UTC", number(wait_s));
+    Ok(())
 }
 
 /// Returns a plan that has no clients yet.
-fn empty_plan(cluster: &Cluster, cpus: &CpuArgs, reports: &ReportArgs, warmup: Duration, duration: Duration) -> Plan {
+fn empty_plan(target: &Connected, cpus: &CpuArgs, reports: &ReportArgs, warmup: Duration, duration: Duration) -> Plan {
     Plan {
-        cluster: cluster.clone(),
+        cluster: target.cluster.clone(),
+        survey: target.survey.clone(),
+        start_at_ms: None,
         producers: Vec::new(),
         consumers: Vec::new(),
         subscriptions: Vec::new(),
@@ -98,13 +132,21 @@ fn check_paths(args: &ReportArgs) -> Result<()> {
 
 /// Executes a plan and evaluates the thresholds.
 fn measure(plan: Plan, setup: Setup, args: &ReportArgs) -> Result<RunResult> {
-    let (machine, progress) = (Machine::now(), Progress::new(args.quiet, plan.warmup + plan.duration));
+    let machine = Machine::now();
+    let progress = Progress::new(args.quiet, plan.warmup + plan.duration);
+    let has_producers = !plan.producers.is_empty();
     let measured = load::execute(plan, progress)?;
     let thresholds: Vec<_> = args.fail_if.iter().map(|threshold| threshold.evaluate(&measured)).collect();
+    let seeks_maximum = has_producers && measured.offered_records_per_s.is_none();
+    let caveats =
+        limit::too_short(&measured).into_iter().chain(limit::idle_shards(&measured).filter(|_| seeks_maximum));
     Ok(RunResult {
         format_version: FORMAT_VERSION,
         version: env!("CARGO_PKG_VERSION").into(),
         command_line: std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect(),
+        ids: vec![format!("{:016x}", RandomState::new().hash_one(0))],
+        caveats: caveats.collect(),
+        limit: limit::find(&measured, has_producers),
         setup,
         machine,
         load_average_after: host::load_average(),
@@ -132,9 +174,38 @@ fn save_histograms(run: &RunResult, args: &ReportArgs) -> Result<()> {
     report::save(&args.hlog, || Ok(hlog::render(&run.measured)))
 }
 
-fn describe_cluster(args: &ConnectionArgs, cluster: &Cluster) -> (String, String) {
-    let brokers = plural(cluster.brokers.len(), "broker");
-    ("cluster".into(), format!("{}, {brokers}, {}", args.bootstrap, cluster.security.protocol()))
+/// Describes the cluster and the load threads. The caller adds the topics, the clients and the settings.
+fn describe(command: &str, name: &str, target: &Connected, plan: &Plan, replication_factor: usize) -> Setup {
+    let brokers = plan.cluster.brokers.len();
+    let protocol = plan.cluster.security.protocol();
+    let pinned: Option<Vec<usize>> = plan.cpus.iter().copied().collect();
+    let threads = plural(plan.cpus.len(), "load thread");
+    let threads = pinned
+        .as_ref()
+        .map_or(format!("{threads}, unpinned"), |cpus| format!("{threads} on {}", cpu_list(cpus.clone())));
+    let shared = [target.survey.describe(), vec![("loadgen".into(), threads)]].concat();
+    let cluster = ("cluster".into(), format!("{}, {}, {protocol}", target.name, plural(brokers, "broker")));
+    let compared = [
+        ("brokers".into(), brokers.to_string()),
+        ("replication factor".into(), replication_factor.to_string()),
+        ("security".into(), protocol.into()),
+    ];
+    let mut warnings = Vec::from_iter(target.survey.notes.iter().cloned());
+    if pinned.is_some() && !plan.shared_cpus().is_empty() {
+        warnings.push(format!(
+            "loadgen and the broker's shards both run on {}; choose other --cores",
+            cpu_list(plan.shared_cpus())
+        ));
+    }
+    Setup {
+        command: command.into(),
+        name: name.into(),
+        overview: [cluster].into_iter().chain(shared.clone()).collect(),
+        environment: compared.into_iter().chain(shared).collect(),
+        broker_processes: plan.broker_pids.iter().filter_map(|&pid| host::describe_process(pid)).collect(),
+        warnings,
+        ..Setup::default()
+    }
 }
 
 fn describe_producers(producers: usize, settings: &ProducerSettings) -> [(String, String); 2] {

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use engine_client::Cluster;
+use anyhow::{Context, Result, ensure};
 use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
 use engine_client::metadata::{LATEST, Topic, locate};
 
-use super::{Status, sweep};
+use super::{Connected, Status, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
 use crate::host;
 use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
@@ -18,6 +17,7 @@ use crate::load::verify::Subscription;
 use crate::load::{Plan, interruptible, with_client};
 use crate::report::{self, terminal};
 use crate::result::{RunResult, Setup};
+use crate::sizing::{self, DISK_PERCENT, SHARED_DISK_PERCENT};
 use crate::units::{bytes, plural, short};
 use crate::workload::{Scalar, Workload};
 
@@ -30,8 +30,9 @@ pub(crate) fn run(args: &RunArgs) -> Result<Status> {
         let run = RunArgs { workload: Some(source.into()), ..args.clone() };
         return sweep::run(&SweepArgs { max_rate: None, factor: SWEEP_FACTOR, run });
     }
-    workload.fit_backlog(args.duration.is_none());
     let runner = Runner::connect(args)?;
+    runner.fit(&mut workload)?;
+    workload.fit_backlog(args.duration.is_none());
     report::print(&terminal::setup(&runner.describe(&workload)));
     let mut topics = OwnTopics::new(&runner);
     let result = runner.measure(&workload, &mut topics)?;
@@ -62,25 +63,67 @@ pub(super) fn load_workload(source: &str, args: &RunArgs) -> Result<Workload> {
 /// Runs workloads against one cluster.
 pub(super) struct Runner<'a> {
     args: &'a RunArgs,
-    cluster: Cluster,
+    target: Connected,
     broker_pids: Vec<u32>,
 }
 
 impl<'a> Runner<'a> {
     pub(crate) fn connect(args: &'a RunArgs) -> Result<Self> {
         super::check_paths(&args.reports)?;
-        let cluster = super::connect(&args.connection)?;
+        super::check_start_time(args.start_at)?;
+        let target = super::connect(&args.connection)?;
         let mut broker_pids = args.cpus.broker_pid.clone();
         if broker_pids.is_empty() {
             // The CPU time of only some brokers would mislead.
-            let all: Option<_> = cluster.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
+            let all: Option<_> =
+                target.cluster.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
             broker_pids = all.unwrap_or_default();
         }
-        Ok(Runner { args, cluster, broker_pids })
+        Ok(Runner { args, target, broker_pids })
+    }
+
+    /// Fits a workload with `autoSize` to the cluster.
+    pub(crate) fn fit(&self, workload: &mut Workload) -> Result<()> {
+        if workload.auto_size {
+            sizing::fit_clients(workload, &self.target.survey);
+        }
+        if let Some(free_bytes) = self.target.survey.min_free_bytes().filter(|_| self.sizes_volume(workload)) {
+            workload.max_bytes = self.max_volume(workload, free_bytes);
+            ensure!(workload.max_bytes >= workload.message_size as u64, "a disk of the brokers is full");
+        }
+        workload.validate()
+    }
+
+    /// Returns true if the free disk space sets the volume of `workload`.
+    pub(crate) fn sizes_volume(&self, workload: &Workload) -> bool {
+        workload.auto_size && !workload.is_overridden("maxBytes") && self.target.survey.min_free_bytes().is_some()
+    }
+
+    pub(crate) fn disk_percent(&self) -> u64 {
+        if self.args.start_at.is_some() { SHARED_DISK_PERCENT } else { DISK_PERCENT }
+    }
+
+    fn max_volume(&self, workload: &Workload, free_bytes: u64) -> u64 {
+        sizing::max_volume(free_bytes, self.disk_percent(), self.topic_settings(workload).replication_factor)
+    }
+
+    /// Asks the brokers for their free disk space again, and returns the volume that it allows.
+    pub(crate) fn current_max_volume(&self, workload: &Workload) -> Result<u64> {
+        Ok(self.max_volume(workload, super::survey(&self.target.cluster)?.min_free_bytes().unwrap_or(0)))
+    }
+
+    /// Returns the plan of `workload`, without its clients.
+    fn empty_plan(&self, workload: &Workload) -> Plan {
+        let RunArgs { cpus, reports, start_at, .. } = self.args;
+        let mut plan = super::empty_plan(&self.target, cpus, reports, workload.warmup.0, workload.duration.0);
+        if workload.auto_size && cpus.cores.is_none() {
+            plan.cpus = sizing::load_threads(&self.target.survey, &host::allowed_cpus());
+        }
+        Plan { start_at_ms: *start_at, broker_pids: self.broker_pids.clone(), ..plan }
     }
 
     fn topic_settings(&self, workload: &Workload) -> TopicSettings {
-        let default = self.cluster.brokers.len().min(DEFAULT_REPLICATION_FACTOR) as i16;
+        let default = self.target.cluster.brokers.len().min(DEFAULT_REPLICATION_FACTOR) as i16;
         TopicSettings {
             partitions: workload.partitions_per_topic,
             replication_factor: workload.replication_factor.unwrap_or(default),
@@ -93,21 +136,26 @@ impl<'a> Runner<'a> {
         let partitions = plural(topic.partitions as usize, "partition");
         let topics = format!("{} with {partitions}, replication factor {}", workload.topics, topic.replication_factor);
         let topics = topic.configs.iter().fold(topics, |text, (name, value)| format!("{text}, {name}={value}"));
-        let mut overview =
-            vec![super::describe_cluster(&self.args.connection, &self.cluster), ("topics".into(), topics)];
-        overview.extend(super::describe_producers(workload.topics * workload.producers_per_topic, &producer));
-        overview.push(("consumers".into(), describe_consumers(workload)));
-        overview.push(("volume".into(), describe_volume(workload)));
+        let replication_factor = topic.replication_factor.max(0) as usize;
+        let mut setup =
+            super::describe("run", &workload.name, &self.target, &self.empty_plan(workload), replication_factor);
+        setup.overview.push(("topics".into(), topics));
+        setup.overview.extend(super::describe_producers(workload.topics * workload.producers_per_topic, &producer));
+        setup.overview.push(("consumers".into(), describe_consumers(workload)));
+        let share = self.sizes_volume(workload).then(|| format!(" ({}% of the free disk)", self.disk_percent()));
+        setup.overview.push(("volume".into(), describe_volume(workload, &share.unwrap_or_default())));
+        setup.warnings.extend(workload.warnings.iter().cloned());
+        let mut settings = workload.to_keys();
+        if self.sizes_volume(workload) {
+            // The free space differs from run to run, which is no difference between their settings.
+            settings["maxBytes"] = "auto".into();
+        }
         Setup {
-            command: "run".into(),
-            name: workload.name.clone(),
-            overview,
-            settings: workload.to_keys(),
+            settings,
             seed: workload.seed,
             partitions: workload.topics * topic.partitions as usize,
             latency_is: super::define_latency(&producer),
-            broker_processes: self.broker_pids.iter().filter_map(|&pid| host::describe_process(pid)).collect(),
-            warnings: workload.warnings.clone(),
+            ..setup
         }
     }
 
@@ -117,8 +165,7 @@ impl<'a> Runner<'a> {
         let mut plan = Plan {
             max_warmup_records: max_records.map_or(u64::MAX, |records| records / 4),
             backlog_bytes: workload.backlog_bytes(),
-            broker_pids: self.broker_pids.clone(),
-            ..super::empty_plan(&self.cluster, &args.cpus, &args.reports, workload.warmup.0, workload.duration.0)
+            ..self.empty_plan(workload)
         };
         if let Some(records) = max_records.filter(|_| workload.producer_rate > 0.0) {
             // The warm-up is defined by due times, so it must end within the schedule even if the broker is slow.
@@ -143,12 +190,13 @@ fn describe_consumers(workload: &Workload) -> String {
     }
 }
 
-fn describe_volume(workload: &Workload) -> String {
+/// `share` follows the limit, and says where it comes from.
+fn describe_volume(workload: &Workload, share: &str) -> String {
     let [duration, warmup] = [workload.duration.0, workload.warmup.0].map(|time| time.as_secs_f64());
     let time = format!("{duration} s after a warm-up of {warmup} s");
     match (workload.expected_bytes(), workload.scheduled_bytes()) {
         (None, _) => format!("unlimited (see --max-bytes); {time}"),
-        (Some(limit), None) => format!("up to {} per replica; up to {time}", bytes(limit)),
+        (Some(limit), None) => format!("up to {} per replica{share}; up to {time}", bytes(limit)),
         (Some(limit), Some(scheduled)) if limit < scheduled => {
             let seconds = short(limit as f64 / workload.message_size as f64 / workload.producer_rate);
             format!("{} per replica, which ends the run after {seconds} s; raise --max-bytes for more", bytes(limit))
@@ -206,7 +254,7 @@ impl<'a> OwnTopics<'a> {
 
     fn create(&mut self, count: usize, settings: TopicSettings) -> Result<Vec<Topic>> {
         let (prefix, (sender, created)) = (self.runner.args.prefix.clone(), mpsc::channel());
-        let topics = with_client(&self.runner.cluster, async move |client| {
+        let topics = with_client(&self.runner.target.cluster, async move |client| {
             let (id, mut topics) = (client.io.random_u64() as u32, Vec::new());
             for name in (0..count).map(|index| format!("{prefix}-{id:08x}-{index}")) {
                 // Not interruptible: only the response tells whether the topic is this run's to delete.
@@ -232,7 +280,7 @@ impl<'a> OwnTopics<'a> {
             report::note(&format!("kept {names}"));
             return Ok(());
         }
-        let deleted = with_client(&self.runner.cluster, async move |client| {
+        let deleted = with_client(&self.runner.target.cluster, async move |client| {
             for topic in topics {
                 topic.delete(client).await?;
             }

@@ -12,7 +12,7 @@ use engine_client::metadata::{self, EARLIEST, LATEST, Topic};
 use serde_json::Value;
 use wire::protocol::ErrorCode;
 
-use super::Status;
+use super::{Connected, Status};
 use crate::cli::{Common, ConsumeArgs, From, ProduceArgs, parse_assignment};
 use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
 use crate::load::payload::{BatchFormat, records_per_batch};
@@ -28,7 +28,7 @@ const DEFAULT_BATCH_BYTES: usize = 64 << 10;
 
 pub(crate) fn produce(args: &ProduceArgs) -> Result<Status> {
     let (common, settings) = (&args.common, producer_settings(args)?);
-    let mut plan = connect(common)?;
+    let (target, mut plan) = connect(common)?;
     if let Some(partitions) = args.create {
         create(&plan.cluster, args, partitions)?;
     }
@@ -47,7 +47,7 @@ pub(crate) fn produce(args: &ProduceArgs) -> Result<Status> {
         let is_exclusive = !is_shared && !args.shared;
         plan.producers.push(ProducerJob { settings: settings.clone(), topic: topic.clone(), partitions, is_exclusive });
     }
-    let mut setup = describe("produce", common, serde_json::to_value(args)?, &plan, &topic, offsets.len());
+    let mut setup = describe("produce", common, serde_json::to_value(args)?, &target, &plan, &topic, offsets.len());
     setup.latency_is = super::define_latency(&settings);
     setup.overview.extend(super::describe_producers(plan.producers.len(), &settings));
     let scheduled = args.rate.zip(common.duration).map(|(rate, duration)| (rate * (common.warmup + duration)) as u64);
@@ -61,7 +61,7 @@ pub(crate) fn produce(args: &ProduceArgs) -> Result<Status> {
 
 pub(crate) fn consume(args: &ConsumeArgs) -> Result<Status> {
     let (common, settings) = (&args.common, consumer_settings(args)?);
-    let mut plan = connect(common)?;
+    let (target, mut plan) = connect(common)?;
     let (topic, latest) = locate(&plan.cluster, common, LATEST, false)?;
     let starts = match args.from {
         From::Latest => latest.clone(),
@@ -74,7 +74,7 @@ pub(crate) fn consume(args: &ConsumeArgs) -> Result<Status> {
         let source = Source::Partitions(partitions);
         plan.consumers.push(ConsumerJob { settings: settings.clone(), subscription: subscription.clone(), source });
     }
-    let mut setup = describe("consume", common, serde_json::to_value(args)?, &plan, &topic, starts.len());
+    let mut setup = describe("consume", common, serde_json::to_value(args)?, &target, &plan, &topic, starts.len());
     setup.latency_is = "one sample per batch: from its scheduled send time until it was consumed; only batches \
         produced on this machine during this run"
         .into();
@@ -145,13 +145,16 @@ fn consumer_settings(args: &ConsumeArgs) -> Result<ConsumerSettings> {
 }
 
 /// Checks the common options, finds the cluster, and returns a plan without clients.
-fn connect(common: &Common) -> Result<Plan> {
+fn connect(common: &Common) -> Result<(Connected, Plan)> {
     ensure!((1..=MAX_CLIENTS).contains(&common.connections), "--connections must be between 1 and {MAX_CLIENTS}");
     ensure!(common.records != Some(0), "--records must be at least 1");
     super::check_paths(&common.reports)?;
     let (warmup, duration) =
         (Duration::from_secs_f64(common.warmup), common.duration.map_or(MAX_DURATION, Duration::from_secs_f64));
-    Ok(super::empty_plan(&super::connect(&common.connection)?, &common.cpus, &common.reports, warmup, duration))
+    super::check_start_time(common.start_at)?;
+    let target = super::connect(&common.connection)?;
+    let plan = super::empty_plan(&target, &common.cpus, &common.reports, warmup, duration);
+    Ok((target, Plan { start_at_ms: common.start_at, ..plan }))
 }
 
 fn create(cluster: &Cluster, args: &ProduceArgs, partitions: i32) -> Result<()> {
@@ -222,19 +225,19 @@ fn assign(brokers: &[Vec<i32>], connections: usize) -> Result<Vec<(Vec<i32>, boo
     Ok(assignments)
 }
 
-fn describe(command: &str, common: &Common, options: Value, plan: &Plan, topic: &Topic, partitions: usize) -> Setup {
+fn describe(
+    command: &str,
+    common: &Common,
+    options: Value,
+    target: &Connected,
+    plan: &Plan,
+    topic: &Topic,
+    partitions: usize,
+) -> Setup {
     let layout = format!("{}, replication factor {}", plural(partitions, "partition"), topic.replication_factor);
-    Setup {
-        command: command.into(),
-        name: topic.name.clone(),
-        overview: vec![super::describe_cluster(&common.connection, &plan.cluster), ("topic".into(), layout)],
-        settings: options.as_object().cloned().unwrap_or_default(),
-        seed: common.seed,
-        partitions,
-        latency_is: String::new(),
-        broker_processes: Vec::new(),
-        warnings: Vec::new(),
-    }
+    let mut setup = super::describe(command, &topic.name, target, plan, topic.replication_factor);
+    setup.overview.push(("topic".into(), layout));
+    Setup { settings: options.as_object().cloned().unwrap_or_default(), seed: common.seed, partitions, ..setup }
 }
 
 fn measure(plan: Plan, setup: Setup, common: &Common) -> Result<RunResult> {

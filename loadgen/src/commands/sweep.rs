@@ -7,9 +7,10 @@ use anyhow::{Result, ensure};
 use super::Status;
 use super::run::{OwnTopics, Runner, load_workload};
 use crate::cli::SweepArgs;
+use crate::limit;
 use crate::load::Interrupted;
 use crate::report::{self, html, terminal};
-use crate::result::{FORMAT_VERSION, Setup, Step, SweepResult};
+use crate::result::{FORMAT_VERSION, Resource, Setup, Step, SweepResult};
 use crate::units::{bytes, count, optional};
 use crate::workload::Workload;
 
@@ -17,8 +18,6 @@ const STEP_DURATION: Duration = Duration::from_secs(2);
 const STEP_WARMUP: Duration = Duration::from_millis(500);
 /// The first rate of a workload that has none, in records per second.
 const DEFAULT_FIRST_RATE: f64 = 10_000.0;
-/// A step must reach this share of its offered rate.
-const SUSTAINED_SHARE: f64 = 0.95;
 /// The number of steps between the highest sustained rate and the lowest rate that was not sustained.
 const BISECTIONS: usize = 2;
 
@@ -54,8 +53,11 @@ enum End {
 
 pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
     ensure!(args.factor > 1.0 && args.factor <= 100.0, "--factor must be above 1 and at most 100");
-    let (workload, reports) = (first_step(args)?, &args.run.reports);
+    ensure!(args.run.start_at.is_none(), "a sweep cannot use --start-at, because its steps differ between processes");
+    let reports = &args.run.reports;
+    let mut workload = first_step(args)?;
     let runner = Runner::connect(&args.run)?;
+    runner.fit(&mut workload)?;
     report::print(&terminal::setup(&describe(&runner, &workload)));
     let mut search = Search { factor: args.factor, max_rate: args.max_rate.unwrap_or(f64::MAX), ..Search::default() };
     let mut steps = Vec::new();
@@ -75,7 +77,17 @@ pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
         _ => Status::Failed,
     };
     let ok = search.sustained.is_some() && status != Status::Failed;
-    let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion: conclude(end, &steps), steps };
+    let saturated = steps.iter().find(|step| step.is_saturated());
+    let decisive = &saturated.unwrap_or(&steps[steps.len() - 1]).run;
+    let unsaturated =
+        saturated.is_none().then(|| "the sweep ended before saturation, so its rate is no maximum".to_owned());
+    let caveats = unsaturated.into_iter().chain(limit::idle_shards(&decisive.measured)).collect();
+    let mut limit = decisive.limit.clone();
+    if limit.resource == Resource::OfferedRate {
+        limit.next = "Let the sweep go on to higher rates; see --max-rate, --max-bytes and --fail-if.".into();
+    }
+    let conclusion = conclude(end, &steps);
+    let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, caveats, limit, steps };
     report::print(&terminal::sweep(&sweep));
     report::save(&reports.json, || Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
     report::save(&reports.html, || html::sweep(&sweep))?;
@@ -101,11 +113,17 @@ fn first_step(args: &SweepArgs) -> Result<Workload> {
 
 fn describe(runner: &Runner<'_>, first: &Workload) -> Setup {
     let mut setup = Setup { command: "sweep".into(), ..runner.describe(first) };
-    let limit = if first.max_bytes > 0 { format!("up to {}", bytes(first.max_bytes)) } else { "unlimited".into() };
+    let limit = match first.max_bytes {
+        0 => "unlimited".into(),
+        max if runner.sizes_volume(first) => {
+            format!("up to {} per step ({}% of the free disk)", bytes(max), runner.disk_percent())
+        }
+        max => format!("up to {} in all", bytes(max)),
+    };
     for (label, text) in &mut setup.overview {
         match label.as_str() {
             "load" => text.insert_str(0, "rising from "),
-            "volume" => *text = format!("{limit} in all; steps of {}", humantime::format_duration(first.duration.0)),
+            "volume" => *text = format!("{limit}; steps of {}", humantime::format_duration(first.duration.0)),
             _ => {}
         }
     }
@@ -116,20 +134,23 @@ fn describe(runner: &Runner<'_>, first: &Workload) -> Setup {
 fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: &mut Vec<Step>) -> Result<End> {
     let (mut workload, mut written) = (first.clone(), 0);
     loop {
-        if first.max_bytes > 0 && workload.scheduled_bytes() > Some(first.max_bytes.saturating_sub(written)) {
+        if runner.sizes_volume(first) {
+            // The topics of earlier steps are deleted, but their space may not be free yet.
+            workload.max_bytes = runner.current_max_volume(first)?.max(1);
+            written = 0;
+        }
+        if workload.max_bytes > 0 && workload.scheduled_bytes() > Some(workload.max_bytes.saturating_sub(written)) {
             return Ok(End::VolumeLimit);
         }
         let mut topics = OwnTopics::new(runner);
         let mut run = runner.measure(&workload, &mut topics)?;
         run.setup.overview = describe(runner, first).overview;
+        // A step is short by design, and the sweep has its own caveats.
+        run.caveats.clear();
         let (rate, measured) = (workload.producer_rate, &run.measured);
         written += measured.throughput.records_with_warmup * workload.message_size as u64;
         let reached = measured.throughput.records_per_s;
-        // A stall at the very end lowers the rate too, but unlike saturation it leaves the median latency low.
-        let max_median_ms = workload.duration.0.as_secs_f64() * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
-        let keeps_up =
-            reached >= Some(rate * SUSTAINED_SHARE) || measured.latency.p50_ms.is_some_and(|ms| ms < max_median_ms);
-        let sustained = run.ok && !measured.interrupted && keeps_up;
+        let sustained = run.ok && !measured.interrupted && measured.keeps_up();
         let (offered, p99) = (count(rate), optional(measured.latency.p99_ms));
         report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
         let has_failed = measured.failures.count > u64::from(measured.overloaded);
@@ -150,7 +171,7 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
 }
 
 fn conclude(end: End, steps: &[Step]) -> String {
-    match (end, steps.iter().find(|step| !step.sustained)) {
+    match (end, steps.iter().find(|step| step.is_saturated())) {
         (End::Failed(reason), _) => format!("A step failed: {reason}"),
         (End::Interrupted, _) => "The sweep was interrupted.".into(),
         (End::VolumeLimit, None) => "The volume limit ended the sweep before saturation; raise --max-bytes.".into(),
@@ -158,9 +179,6 @@ fn conclude(end: End, steps: &[Step]) -> String {
         (_, Some(Step { run, .. })) => {
             let rate = optional(run.measured.offered_records_per_s);
             match run.thresholds.iter().find(|threshold| threshold.violated) {
-                _ if run.measured.loadgen_saturated => {
-                    format!("loadgen itself was short of CPU at {rate} records/s; see --cores.")
-                }
                 Some(threshold) => format!("{} ({}) at {rate} records/s.", threshold.condition, threshold.actual),
                 None => format!("Saturated at {rate} records/s."),
             }

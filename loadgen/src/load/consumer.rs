@@ -92,6 +92,7 @@ struct State {
 /// Runs the plan's consumer `index` until it reaches its end offsets or is stopped.
 pub(super) async fn run(client: Rc<Client>, shared: &Arc<Shared>, index: usize) -> Result<()> {
     let job = &shared.plan.consumers[index];
+    shared.wait_for(&client.io, &shared.connecting_producers).await;
     let (state, epoch) = Default::default();
     let consumer = Rc::new(Consumer { client, shared: shared.clone(), job: job.clone(), state, epoch });
     match &job.source {

@@ -5,6 +5,7 @@
 
 pub(crate) mod consumer;
 mod monitor;
+mod observer;
 mod overload;
 pub(crate) mod payload;
 pub(crate) mod producer;
@@ -13,6 +14,7 @@ pub(crate) mod schedule;
 mod shared;
 pub(crate) mod verify;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -21,6 +23,8 @@ use engine_client::{Client, Cluster};
 use engine_runtime::io::linux::{self, CoreSpec, IoBackend, IoOptions, StartError};
 use engine_runtime::io::{Class, Io};
 
+use crate::brokers::Survey;
+use crate::host;
 use crate::report::progress::Progress;
 use crate::result::Measurements;
 use consumer::ConsumerJob;
@@ -37,6 +41,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The complete description of a run, on topics that exist.
 pub(crate) struct Plan {
     pub(crate) cluster: Cluster,
+    pub(crate) survey: Survey,
+    /// The time of the start in milliseconds since the Unix epoch. `None` starts once the clients are ready.
+    pub(crate) start_at_ms: Option<u64>,
     pub(crate) producers: Vec<ProducerJob>,
     pub(crate) consumers: Vec<ConsumerJob>,
     /// The subscriptions that must receive every record that the producers of this run write.
@@ -54,6 +61,14 @@ pub(crate) struct Plan {
     pub(crate) broker_pids: Vec<u32>,
     /// Whether to keep each second's histograms, for `--hlog`.
     pub(crate) keeps_intervals: bool,
+}
+
+impl Plan {
+    /// Returns the CPUs on which both a load thread and a shard of a local broker may run.
+    pub(crate) fn shared_cpus(&self) -> BTreeSet<usize> {
+        let own = self.cpus.iter().copied().collect::<Option<_>>().unwrap_or_else(host::allowed_cpus);
+        &own & &self.survey.local_cpus(true)
+    }
 }
 
 /// Locks `mutex`, ignoring poisoning, since a panic ends the process anyway.

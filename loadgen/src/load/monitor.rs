@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use engine_runtime::io::{Class, Instant, Io};
 
+use super::observer::Observer;
 use super::overload::Backlog;
 use super::sampler::Sampler;
 use super::shared::Shared;
-use super::{THREAD_NAME, lock};
-use crate::host;
+use super::{Plan, THREAD_NAME, lock};
+use crate::host::{self, Activity};
 use crate::report::progress::Progress;
-use crate::result::{CatchUp, Measurements};
+use crate::result::{CatchUp, ClusterLoad, LinkLoad, Measurements};
 use crate::units::count;
 
 /// The time from the last client being ready to the start. It lets every thread learn the start time in advance.
@@ -56,7 +57,9 @@ impl Monitor<'_> {
             progress.connecting();
             io.sleep(POLL_INTERVAL).await;
         }
-        let start = io.now() + START_DELAY;
+        wait_for_start_time(io, shared, progress).await;
+        let start = start_time(io, shared);
+        let observer = Observer::start(io, &shared.plan, start);
         let mut monitor = Monitor {
             io,
             shared,
@@ -70,12 +73,19 @@ impl Monitor<'_> {
             deadline: None,
         };
         shared.start.get_or_init(|| start);
+        let activity_before = Activity::now();
         let busy = monitor.generate_load().await;
+        let activity = [activity_before, Activity::now()];
+        let load_s = io.now().since(start).as_secs_f64();
+        observer.stop();
         let overload = monitor.find_overload();
         let overload = monitor.finish_producing(overload).await;
         monitor.finish_consuming().await;
         shared.stop_consumers.set();
-        let result = monitor.conclude(overload, busy);
+        let mut result = monitor.conclude(overload, busy);
+        result.cluster = observer.finish(result.warmup_s..load_s).await;
+        result.cluster.iter_mut().for_each(|cluster| add_local_load(cluster, &shared.plan, &activity));
+        result.link = fullest_link(&shared.plan, &activity, load_s);
         let deadline = io.now() + STOP_TIMEOUT;
         while !shared.consumers.is_done() && io.now() < deadline {
             io.sleep(POLL_INTERVAL).await;
@@ -235,6 +245,8 @@ impl Monitor<'_> {
         Measurements {
             offered_records_per_s: offered,
             overloaded: overload.is_some(),
+            consumers_behind: matches!(overload, Some(Overload::Consumers { .. })),
+            loadgen_busy: busy,
             loadgen_saturated,
             interrupted: shared.interrupted.is_set(),
             gaps: lock(&shared.gaps).clone(),
@@ -245,6 +257,51 @@ impl Monitor<'_> {
             ..result
         }
     }
+}
+
+/// Returns the time until `--start-at`, which is zero if it has passed or is not set.
+fn time_until_start(io: &Io, plan: &Plan) -> Duration {
+    Duration::from_millis(plan.start_at_ms.unwrap_or(0).saturating_sub(io.wall_clock_ms() as u64))
+}
+
+/// Waits until shortly before `--start-at`. Fails the run if that time has passed.
+async fn wait_for_start_time(io: &Io, shared: &Shared, progress: &Progress) {
+    if shared.plan.start_at_ms.is_some()
+        && time_until_start(io, &shared.plan).is_zero()
+        && !shared.stop_producers.is_set()
+    {
+        shared.abort("the clients were not ready by --start-at; choose a later time".into());
+    }
+    while time_until_start(io, &shared.plan) > START_DELAY + POLL_INTERVAL * 2 && !shared.stop_producers.is_set() {
+        progress.waiting(time_until_start(io, &shared.plan));
+        io.sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn start_time(io: &Io, shared: &Shared) -> Instant {
+    let is_scheduled = shared.plan.start_at_ms.is_some() && !shared.stop_producers.is_set();
+    io.now() + if is_scheduled { time_until_start(io, &shared.plan) } else { START_DELAY }
+}
+
+/// Adds what only loadgen's machine knows about the brokers. `activity` is from before and after the load.
+fn add_local_load(cluster: &mut ClusterLoad, plan: &Plan, [before, after]: &[Activity; 2]) {
+    let round_trip = plan.survey.brokers.iter().map(|broker| broker.round_trip).max().unwrap_or_default();
+    cluster.round_trip_ms = round_trip.as_secs_f64() * 1e3;
+    cluster.shares_cpus = !plan.shared_cpus().is_empty();
+    for core in cluster.cores.iter_mut().filter(|core| core.host.is_loopback()) {
+        core.cpu_busy = core.cpu.and_then(|cpu| after.cpu_busy(before, cpu));
+    }
+}
+
+fn fullest_link(plan: &Plan, [before, after]: &[Activity; 2], seconds: f64) -> Option<LinkLoad> {
+    let is_remote = plan.cluster.brokers.iter().any(|broker| !broker.address.ip().is_loopback());
+    let links = after.traffic(before).into_iter().filter(|_| is_remote && seconds > 0.0);
+    let links = links.map(|(interface, bytes, speed)| LinkLoad {
+        interface,
+        mb_per_s: bytes as f64 / 1e6 / seconds,
+        max_mb_per_s: speed / 1e6,
+    });
+    links.max_by(|a, b| a.share().total_cmp(&b.share()))
 }
 
 async fn stop_on_signal(io: Io, shared: Arc<Shared>) {

@@ -176,12 +176,7 @@ impl<'a> Sampler<'a> {
         let throughput = throughput_between(from.at, self.primary(&from), self.primary(&to));
         let cpu = |before: Option<f64>, after: Option<f64>| {
             let seconds = after? - before?;
-            Some(Cpu {
-                seconds,
-                cores: per(seconds, to.at.since(from.at).as_secs_f64())?,
-                per_gb: per(seconds, throughput.bytes as f64 / 1e9),
-                per_million_records: per(seconds, throughput.records as f64 / 1e6),
-            })
+            Some(Cpu::new(seconds, per(seconds, to.at.since(from.at).as_secs_f64())?, &throughput))
         };
         if self.result.timeline.len() > MAX_TIMELINE_ROWS {
             self.result.timeline.clear();

@@ -109,6 +109,11 @@ pub(super) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) counters: Vec<Mutex<Counters>>,
     pub(crate) gauges: Vec<Gauge>,
+    /// The producers that have no producer id yet, and those that are not connected to their leaders. The clients take
+    /// these steps together, and the consumers connect last. The producers' connections thus reach a broker one after the
+    /// other, and a broker that assigns connections to its cores in turn spreads them evenly.
+    pub(crate) initializing_producers: Countdown,
+    pub(crate) connecting_producers: Countdown,
     /// The clients that are not ready to start.
     pub(crate) connecting: Countdown,
     pub(crate) producers: Countdown,
@@ -139,6 +144,8 @@ impl Shared {
         Shared {
             counters: plan.cpus.iter().map(|_| Mutex::default()).collect(),
             gauges: plan.producers.iter().map(|_| Gauge::default()).collect(),
+            initializing_producers: Countdown(plan.producers.len().into()),
+            connecting_producers: Countdown(plan.producers.len().into()),
             connecting: Countdown((plan.producers.len() + plan.consumers.len()).into()),
             producers: Countdown(plan.producers.len().into()),
             consumers: Countdown(plan.consumers.len().into()),
@@ -157,6 +164,13 @@ impl Shared {
             gaps: Mutex::default(),
             failures: Mutex::default(),
             plan,
+        }
+    }
+
+    /// Waits until `countdown` is done or the run is stopped.
+    pub(crate) async fn wait_for(&self, io: &Io, countdown: &Countdown) {
+        while !countdown.is_done() && !self.stop_producers.is_set() {
+            io.sleep_aligned(Duration::from_millis(10)).await;
         }
     }
 

@@ -19,6 +19,17 @@ const MAX_POINTS: usize = 500;
 /// A line with at most this many points shows them as dots.
 const MAX_DOTS: usize = 16;
 
+/// What a line is about. Each subject has one color in all charts of a page.
+#[derive(Clone, Copy)]
+pub(super) enum Subject {
+    Producers,
+    Consumers,
+    Loadgen,
+    Brokers,
+    Offered = 5,
+    Median,
+}
+
 /// The meaning of an axis.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Scale {
@@ -128,7 +139,8 @@ pub(super) struct Chart {
     caption: &'static str,
     x: Scale,
     y: Scale,
-    lines: Vec<(String, Vec<Point>)>,
+    /// The name, the color and the points of each line.
+    lines: Vec<(String, u32, Vec<Point>)>,
     bands: Vec<Band>,
 }
 
@@ -161,9 +173,15 @@ impl Chart {
         Chart { title: title.into(), caption, x, y, lines: Vec::new(), bands: Vec::new() }
     }
 
-    /// Adds a line. An empty line still takes a color, so that a result has the same color in every chart.
+    /// Adds a line in the next color. An empty line still takes one, so that a result has the same color in every chart.
     pub(crate) fn line(mut self, name: &str, points: Vec<Point>) -> Chart {
-        self.lines.push((name.to_owned(), thin_out(points)));
+        self.lines.push((name.to_owned(), PALETTE[self.lines.len() % PALETTE.len()], thin_out(points)));
+        self
+    }
+
+    /// Adds a line in the color of its subject.
+    pub(crate) fn line_of(mut self, subject: Subject, name: &str, points: Vec<Point>) -> Chart {
+        self.lines.push((name.to_owned(), PALETTE[subject as usize], thin_out(points)));
         self
     }
 
@@ -173,7 +191,7 @@ impl Chart {
 
     /// Returns `None` if the chart has no data.
     pub(crate) fn render(self) -> Result<Option<Rendered>> {
-        let points = || self.lines.iter().flat_map(|(_, points)| points);
+        let points = || self.lines.iter().flat_map(|(_, _, points)| points);
         let (xs, ys): (Vec<_>, Vec<_>) =
             (points().map(|point| point.0).collect(), points().filter_map(|point| point.1).collect());
         if ys.is_empty() {
@@ -194,7 +212,7 @@ impl Chart {
             .build_cartesian_2d(x, y)?;
         chart.configure_mesh().bold_line_style(GRID).axis_style(GRID).draw()?;
         let mut legend = Vec::new();
-        for ((name, points), &color) in self.lines.iter().zip(PALETTE.iter().cycle()) {
+        for &(ref name, color, ref points) in &self.lines {
             let mut tooltips = Vec::new();
             for segment in points.split(|point| point.1.is_none()) {
                 let segment: Vec<_> = segment.iter().filter_map(|&(x, y)| Some((x, y?))).collect();

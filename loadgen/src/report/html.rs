@@ -5,10 +5,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::Result;
 use serde::Serialize;
 
-use super::chart::{Band, Chart, Point, Rendered, Scale};
+use super::chart::{Band, Chart, Point, Rendered, Scale, Subject};
+use super::heat_map::HeatMap;
 use super::summary::{self, Facts, Labelled, Table, latency_named};
 use crate::histogram::Summary;
-use crate::result::{Measurements, Row, RunResult, SweepResult};
+use crate::result::{Limit, Measurements, Row, RunResult, Step, SweepResult};
 use crate::units::{bytes, number, optional, short};
 
 const CURVE_POINTS: usize = 70;
@@ -19,6 +20,7 @@ const CORES: Scale = Scale::Linear("cores");
 const PERCENTILE_CAPTION: &str = "Both axes are logarithmic. Each line ends at its maximum.";
 const INTERVAL_CAPTION: &str = "A record counts in the interval in which it completes.";
 const RATE_CAPTION: &str = "By offered records per second.";
+const HEAT_MAP_TITLE: &str = "Cores and disks of the brokers";
 
 /// The variables of page.html.
 #[derive(Default, Serialize)]
@@ -33,6 +35,9 @@ struct Page {
     tables: Vec<Table>,
     footnote: String,
     charts: Vec<Rendered>,
+    heat_maps: Vec<HeatMap>,
+    /// The verdicts on the limit, each with a heading.
+    limits: Vec<(String, Facts)>,
     sections: Vec<(String, Facts)>,
     settings: Facts,
     commands: Vec<String>,
@@ -71,15 +76,30 @@ impl Page {
     }
 }
 
+/// Returns the subject of a latency from [`summary::latencies`].
+fn subject(latency: &str) -> Subject {
+    match latency {
+        "end-to-end" => Subject::Consumers,
+        "own delay" => Subject::Loadgen,
+        _ => Subject::Producers,
+    }
+}
+
+/// Returns a verdict with a heading that begins with `label`.
+fn limit(label: &str, limit: &Limit) -> (String, Facts) {
+    let mut facts = summary::limit(limit);
+    (format!("{label}{}", facts.remove(0).1), facts)
+}
+
 pub(crate) fn run(run: &RunResult) -> Result<String> {
     let (measured, latencies) = (&run.measured, summary::latencies(run));
     let mut percentiles = Chart::new("Latency by percentile", PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
     let mut shares =
         Chart::new("Latency histogram", "Share of the samples in each bucket.", Scale::Latency, Scale::Linear("%"));
     for &(name, latency) in &latencies {
-        percentiles = percentiles.line(name, curve(Some(latency)));
+        percentiles = percentiles.line_of(subject(name), name, curve(Some(latency)));
         if name != "own delay" {
-            shares = shares.line(name, histogram(latency));
+            shares = shares.line_of(subject(name), name, histogram(latency));
         }
     }
     let (bands, rows, main) = (bands(measured), measured.rows(), latencies.first().map_or("", |latency| latency.0));
@@ -88,18 +108,19 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
         percentiles,
         shares,
         over_time("Latency over time", INTERVAL_CAPTION, Scale::Latency)
-            .line(&format!("{main} p99"), series(rows, |row| row.p99_ms))
-            .line("end-to-end p99", series(rows, |row| row.end_to_end_p99_ms))
-            .line(&format!("{main} p50"), series(rows, |row| row.p50_ms)),
+            .line_of(subject(main), &format!("{main} p99"), series(rows, |row| row.p99_ms))
+            .line_of(Subject::Consumers, "end-to-end p99", series(rows, |row| row.end_to_end_p99_ms))
+            .line_of(Subject::Median, &format!("{main} p50"), series(rows, |row| row.p50_ms)),
         over_time("Throughput", "Records per second.", RATE)
-            .line(
+            .line_of(
+                subject(main),
                 if run.setup.command == "consume" { "consumed" } else { "produced" },
                 series(rows, |row| Some(row.records_per_s)),
             )
-            .line("consumed", series(rows, |row| row.consumed_per_s)),
+            .line_of(Subject::Consumers, "consumed", series(rows, |row| row.consumed_per_s)),
         over_time("CPU", "Busy cores. Brokers appear only if they run on the same machine.", CORES)
-            .line("brokers", series(&measured.series, |row| row.broker_cores))
-            .line("loadgen", series(&measured.series, |row| row.own_cores)),
+            .line_of(Subject::Brokers, "brokers", series(&measured.series, |row| row.broker_cores))
+            .line_of(Subject::Loadgen, "loadgen", series(&measured.series, |row| row.own_cores)),
     ];
     let mut page = Page {
         ok: Some(run.ok),
@@ -107,6 +128,8 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
         problems: summary::problems(run),
         tiles: tiles(run),
         tables: vec![summary::latency_table(run)],
+        heat_maps: measured.cluster.iter().map(|load| HeatMap::of_run(HEAT_MAP_TITLE.into(), load)).collect(),
+        limits: vec![limit("Limited by: ", &run.limit)],
         ..Page::about(run)
     };
     page.footnote = format!(
@@ -114,7 +137,7 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
          million samples.",
         run.setup.latency_is
     );
-    page.warnings.extend(summary::warnings(measured));
+    page.warnings.extend(summary::warnings(run));
     page.sections.insert(0, ("Results".into(), summary::facts(run)));
     page.render(charts)
 }
@@ -132,12 +155,12 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
             curve(Some(&step.run.measured.latency)),
         );
     }
-    let limit = sweep
+    let sustained = sweep
         .steps
         .iter()
-        .any(|step| !step.sustained)
+        .any(Step::is_saturated)
         .then(|| sweep.best().and_then(|run| run.measured.offered_records_per_s));
-    let bands = limit.map(|rate| Band {
+    let bands = sustained.map(|rate| Band {
         name: "above the sustained rate",
         color: 0xe5484d,
         range: rate.unwrap_or(0.0)..f64::MAX,
@@ -145,20 +168,22 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
     let charts = vec![
         Chart::new("Latency against throughput", RATE_CAPTION, RATE, Scale::Latency)
             .bands(bands.as_slice())
-            .line("produce p99", by_rate(sweep, |step| step.latency.p99_ms))
-            .line("end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
-            .line("produce p50", by_rate(sweep, |step| step.latency.p50_ms)),
+            .line_of(Subject::Producers, "produce p99", by_rate(sweep, |step| step.latency.p99_ms))
+            .line_of(Subject::Consumers, "end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
+            .line_of(Subject::Median, "produce p50", by_rate(sweep, |step| step.latency.p50_ms)),
         Chart::new("Throughput against offered load", "Records per second. The lines part at saturation.", RATE, RATE)
             .bands(bands.as_slice())
-            .line("reached", by_rate(sweep, |step| step.throughput.records_per_s))
-            .line("offered", by_rate(sweep, |step| step.offered_records_per_s)),
+            .line_of(Subject::Producers, "reached", by_rate(sweep, |step| step.throughput.records_per_s))
+            .line_of(Subject::Offered, "offered", by_rate(sweep, |step| step.offered_records_per_s)),
         percentiles,
         Chart::new("CPU against offered load", "Busy cores.", RATE, CORES)
             .bands(bands.as_slice())
-            .line("brokers", by_rate(sweep, |step| Some(step.broker_cpu.as_ref()?.cores)))
-            .line("loadgen", by_rate(sweep, |step| Some(step.own_cpu.as_ref()?.cores))),
+            .line_of(Subject::Brokers, "brokers", by_rate(sweep, |step| Some(step.broker_cpu.as_ref()?.cores)))
+            .line_of(Subject::Loadgen, "loadgen", by_rate(sweep, |step| Some(step.own_cpu.as_ref()?.cores))),
     ];
-    let page = Page {
+    let mut page = Page {
+        heat_maps: HeatMap::of_sweep(HEAT_MAP_TITLE.into(), sweep).into_iter().collect(),
+        limits: vec![limit("Limited by: ", &sweep.limit)],
         command: "sweep".into(),
         ok: Some(sweep.ok),
         verdict: summary::sweep_verdict(sweep),
@@ -167,6 +192,7 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
         footnote: "The numbers at the top of the page are those of the highest sustained rate.".into(),
         ..Page::about(&sweep.steps[0].run)
     };
+    page.warnings.extend(sweep.caveats.iter().cloned());
     page.render(charts)
 }
 
@@ -210,13 +236,21 @@ pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, S
         title: runs.iter().map(|(label, _)| label.as_str()).collect::<Vec<_>>().join(" vs "),
         verdict: format!("Ratios are relative to the first result.{scope}"),
         problems: labelled(summary::problems),
-        warnings: labelled(|run| summary::warnings(&run.measured)),
-        tables: vec![summary::comparison(runs), summary::differences(runs)],
+        warnings: labelled(|run| summary::warnings(run).into_iter().filter(|it| !run.caveats.contains(it)).collect()),
+        tables: vec![summary::comparison(runs, sweeps), summary::differences(runs)],
         sections: runs.iter().map(|(label, run)| (label.clone(), [setup(run), machine(run)].concat())).collect(),
         commands: runs.iter().map(|(_, run)| command(run)).collect(),
         ..Page::default()
     };
+    page.warnings.extend(summary::caveats(runs, sweeps));
+    for (label, run) in runs.iter().filter(|_| sweeps.is_empty()) {
+        page.heat_maps
+            .extend(run.measured.cluster.iter().map(|load| HeatMap::of_run(format!("{label}: cores and disks"), load)));
+        page.limits.push(limit(&format!("{label} is limited by: "), &run.limit));
+    }
     for (label, sweep) in sweeps {
+        page.heat_maps.extend(HeatMap::of_sweep(format!("{label}: cores and disks"), sweep));
+        page.limits.push(limit(&format!("{label} is limited by: "), &sweep.limit));
         if sweep.ok { &mut page.warnings } else { &mut page.problems }.push(format!("{label}: {}", sweep.conclusion));
     }
     page.render(charts)

@@ -1,6 +1,7 @@
 //! Presents results. [`summary`] chooses the words and tables, and [`terminal`] and [`html`] lay them out.
 
 mod chart;
+mod heat_map;
 pub(crate) mod hlog;
 pub(crate) mod html;
 pub(crate) mod progress;

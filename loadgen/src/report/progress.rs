@@ -36,6 +36,13 @@ impl Progress {
         }
     }
 
+    pub(crate) fn waiting(&self, left: Duration) {
+        if let Progress::Bar(bar) = self {
+            bar.set_prefix("waiting");
+            bar.set_message(format!("starts in {} s", left.as_secs()));
+        }
+    }
+
     pub(crate) fn tick(&self, row: &Row) {
         let Progress::Bar(bar) = self else { return };
         let (rate, p50, p99) = (count(row.records_per_s), optional(row.p50_ms), optional(row.p99_ms));

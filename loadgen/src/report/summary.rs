@@ -6,13 +6,15 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::histogram::Summary;
-use crate::result::{Cpu, Measurements, RunResult, SweepResult, Throughput, per};
-use crate::units::{bytes, count, number, optional, plural};
+use crate::result::{ClusterLoad, Cpu, Limit, Measurements, RunResult, SweepResult, Throughput, per};
+use crate::units::{bytes, count, number, optional, percent, plural};
 
 /// A report lists this many gaps, and counts the others.
 const MAX_LISTED_GAPS: usize = 5;
 /// A scheduling delay below this many milliseconds causes no warning.
 const NEGLIGIBLE_DELAY_MS: f64 = 1.0;
+/// The settings that a comparison ignores, because they mean nothing or the environment has their effective value.
+const UNCOMPARED_SETTINGS: [&str; 4] = ["description", "replicationFactor", "replication_factor", "cores"];
 
 /// Lines of text, each with a label.
 pub(crate) type Facts = Vec<(String, String)>;
@@ -73,6 +75,7 @@ pub(super) fn facts(run: &RunResult) -> Facts {
     facts.extend(measured.consumed.iter().map(|consumed| ("consumed", rates(consumed))));
     facts.extend(measured.broker_cpu.iter().map(|broker| ("broker CPU", cpu(broker))));
     facts.extend(measured.own_cpu.iter().map(|own| ("own CPU", cpu(own))));
+    facts.extend(measured.cluster.iter().flat_map(cluster_facts));
     if measured.transactions > 0 {
         facts.push(("committed", plural(measured.transactions as usize, "transaction")));
     }
@@ -102,9 +105,35 @@ pub(super) fn facts(run: &RunResult) -> Facts {
     facts.into_iter().map(|(label, text)| (label.to_owned(), text)).collect()
 }
 
+fn cluster_facts(cluster: &ClusterLoad) -> Vec<(&'static str, String)> {
+    let shards = cluster.shards().count();
+    let mean = cluster.shards().map(|core| core.busy).sum::<f64>() / shards as f64;
+    let shards = cluster.shards().max_by(|a, b| a.busy.total_cmp(&b.busy)).map(|busiest| match shards {
+        1 => format!("{} busy", percent(mean)),
+        _ => format!("{} busy on average; at most {} ({})", percent(mean), percent(busiest.busy), busiest.name()),
+    });
+    let disks = cluster.disks.iter().max_by(|a, b| a.busy.total_cmp(&b.busy)).map(|disk| {
+        let load = format!(
+            "{} busy, {} MB/s, {} ms per write",
+            percent(disk.busy),
+            number(disk.mb_per_s),
+            number(disk.write_ms)
+        );
+        if cluster.disks.len() == 1 { load } else { format!("at most {load} ({})", disk.name()) }
+    });
+    [("shards", shards), ("disk", disks)].into_iter().filter_map(|(label, text)| Some((label, text?))).collect()
+}
+
+/// Returns the verdict on the limit, its evidence, and the next thing to try.
+pub(super) fn limit(limit: &Limit) -> Facts {
+    let facts = [("limited by", limit.resource.name()), ("evidence", &limit.evidence), ("next", &limit.next)];
+    facts.map(|(label, text)| (label.to_owned(), text.to_owned())).into()
+}
+
 /// Returns the reasons to distrust the numbers.
-pub(super) fn warnings(measured: &Measurements) -> Vec<String> {
-    let mut warnings = Vec::new();
+pub(super) fn warnings(run: &RunResult) -> Vec<String> {
+    let measured = &run.measured;
+    let mut warnings = if measured.failures.count == 0 { run.caveats.clone() } else { Vec::new() };
     let delay = measured.scheduling_delay.as_ref().and_then(|delay| delay.p99_ms).unwrap_or(0.0);
     if measured.overloaded {
         return warnings;
@@ -172,19 +201,48 @@ pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
             end_to_end,
             cores,
         ];
-        values.map(optional).into_iter().chain([if step.sustained { "yes" } else { "no" }.into()]).collect()
+        let sustained = match step.sustained {
+            true => "yes",
+            false if step.is_saturated() => "no",
+            false => "interrupted",
+        };
+        values.map(optional).into_iter().chain([sustained.into()]).collect()
     });
     Table { header: header.map(String::from).into(), rows: rows.collect() }
 }
 
-/// Returns a column for each run, with its ratio to the first run.
-pub(crate) fn comparison(runs: &Labelled<'_, RunResult>) -> Table {
-    let mut rows = vec![row("result", runs.iter().map(|(_, run)| status(run.ok).into()))];
+/// Returns the caveats and the limit of result number `index`. If `sweeps` is not empty, `runs` has a step of each.
+fn conclusions<'a>(
+    runs: &Labelled<'a, RunResult>,
+    sweeps: &Labelled<'a, SweepResult>,
+    index: usize,
+) -> (&'a [String], &'a Limit) {
+    let run = runs[index].1;
+    sweeps.get(index).map_or((&run.caveats, &run.limit), |(_, sweep)| (&sweep.caveats, &sweep.limit))
+}
+
+/// Returns the reasons why [`comparison`] omits ratios.
+pub(crate) fn caveats(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Vec<String> {
+    let of = |index: usize| {
+        conclusions(runs, sweeps, index).0.iter().map(move |text| format!("no ratio for {}: {text}", runs[index].0))
+    };
+    (0..runs.len()).flat_map(of).collect()
+}
+
+/// Returns a column for each run, with its ratio to the first run if neither of the two has a caveat.
+pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Table {
+    let is_comparable = |index| conclusions(runs, sweeps, index).0.is_empty();
+    let mut rows = vec![
+        row("result", runs.iter().map(|(_, run)| status(run.ok).into())),
+        row("limited by", (0..runs.len()).map(|index| conclusions(runs, sweeps, index).1.resource.name().into())),
+    ];
     let mut add = |label: &str, value: &dyn Fn(&RunResult) -> Option<f64>| {
         let values: Vec<_> = runs.iter().map(|(_, run)| value(run)).collect();
         let cells = values.iter().enumerate().map(|(index, &value)| {
             match value.zip(values[0]).and_then(|(value, base)| per(value, base)) {
-                Some(ratio) if index > 0 => format!("{} ({ratio:.2}×)", optional(value)),
+                Some(ratio) if index > 0 && is_comparable(0) && is_comparable(index) => {
+                    format!("{} ({ratio:.2}×)", optional(value))
+                }
                 _ => optional(value),
             }
         });
@@ -208,14 +266,23 @@ pub(crate) fn comparison(runs: &Labelled<'_, RunResult>) -> Table {
     Table { header: row("", runs.iter().map(|(label, _)| label.clone())), rows }
 }
 
-/// Returns the settings in which the runs differ.
+/// Returns the facts about the cluster, and the settings, in which the runs differ.
 pub(crate) fn differences(runs: &Labelled<'_, RunResult>) -> Table {
-    let keys: BTreeSet<_> =
-        runs.iter().flat_map(|(_, run)| run.setup.settings.keys()).filter(|key| *key != "description").collect();
-    let cell = |run: &RunResult, key: &str| run.setup.settings.get(key).and_then(setting).unwrap_or("-".into());
-    let rows = keys.into_iter().map(|key| row(key, runs.iter().map(|(_, run)| cell(run, key))));
+    let facts_of = |run: &RunResult| -> Facts {
+        let machine = run.machine.cpus.map(|cpus| format!("{cpus} × {}", run.machine.cpu.as_deref().unwrap_or("CPU")));
+        let settings = run.setup.settings.iter().filter(|(key, _)| !UNCOMPARED_SETTINGS.contains(&key.as_str()));
+        let settings = settings.filter_map(|(key, value)| Some((key.clone(), setting(value)?)));
+        let machine = machine.map(|text| ("loadgen's machine".to_owned(), text));
+        run.setup.environment.iter().cloned().chain(machine).chain(settings).collect()
+    };
+    let all = Vec::from_iter(runs.iter().map(|(_, run)| facts_of(run)));
+    let mut seen = BTreeSet::new();
+    let labels = all.iter().flatten().map(|(label, _)| label).filter(|label| seen.insert(*label));
+    let cell =
+        |facts: &Facts, label: &String| facts.iter().find(|it| it.0 == *label).map_or("-".into(), |it| it.1.clone());
+    let rows = labels.map(|label| row(label, all.iter().map(|facts| cell(facts, label))));
     Table {
-        header: row("different settings", runs.iter().map(|(label, _)| label.clone())),
+        header: row("differences", runs.iter().map(|(label, _)| label.clone())),
         rows: rows.filter(|row| row[1..].iter().any(|cell| *cell != row[1])).collect(),
     }
 }

@@ -1,13 +1,15 @@
-//! Reports as text, 80 columns wide where possible. Plots and colors appear only in a terminal.
+//! Reports as text, 80 columns wide where possible. Colors appear only in a terminal.
 
 use console::style;
 
 use super::chart::{percentile_label, round_values};
 use super::summary::{self, Facts, Table};
 use crate::histogram::{Latencies, MEDIAN_NINES};
-use crate::result::{RunResult, Setup, SweepResult};
+use crate::result::{Limit, RunResult, Setup, SweepResult};
 use crate::units::{number, optional, short_ms};
 
+const COLUMNS: usize = 80;
+const LABEL_COLUMNS: usize = 12;
 const PLOT_COLUMNS: usize = 64;
 const PLOT_ROWS: u32 = 8;
 const BAR_COLUMNS: usize = 50;
@@ -23,10 +25,8 @@ pub(crate) fn setup(setup: &Setup) -> String {
 pub(crate) fn run(run: &RunResult) -> String {
     let mut blocks = Vec::new();
     if let Some((name, latency)) = summary::latencies(run).first() {
-        if console::user_attended() {
-            blocks.push(titled(&format!("{name} latency: share of samples"), &histogram(&latency.histogram)));
-            blocks.push(titled(&format!("{name} latency by percentile, ms"), &percentile_plot(&latency.histogram)));
-        }
+        blocks.push(titled(&format!("{name} latency: share of samples"), &histogram(&latency.histogram)));
+        blocks.push(titled(&format!("{name} latency by percentile, ms"), &percentile_plot(&latency.histogram)));
         blocks.push(format!(
             "{}\n{}",
             table(&summary::latency_table(run)),
@@ -34,26 +34,45 @@ pub(crate) fn run(run: &RunResult) -> String {
         ));
     }
     blocks.push(facts(&summary::facts(run)));
-    let mut last: Vec<_> = summary::warnings(&run.measured).iter().map(|text| warning(text)).collect();
+    let mut last: Vec<_> = summary::warnings(run).iter().map(|text| warning(text)).collect();
     last.extend(summary::problems(run).iter().map(|problem| style(problem).red().to_string()));
     last.push(verdict(run.ok, &summary::verdict(run)));
-    blocks.push(last.join("\n"));
+    blocks.extend([last.join("\n"), limit(&run.limit)]);
     blocks.join("\n\n")
 }
 
 pub(crate) fn sweep(sweep: &SweepResult) -> String {
-    let mut blocks = Vec::new();
-    if console::user_attended() {
-        let p99 = |run: &RunResult| run.measured.latency.p99_ms.unwrap_or(0.0);
-        let floor = sweep.steps.iter().map(|step| p99(&step.run)).filter(|&ms| ms > 0.0).fold(f64::MAX, f64::min) / 2.0;
-        let rows = sweep.steps.iter().map(|step| {
-            let (rate, ms) = (optional(step.run.measured.offered_records_per_s), p99(&step.run));
-            (rate, (ms / floor).log2().max(0.0), format!("{} ms", number(ms)))
-        });
-        blocks.push(titled("p99 produce latency by offered records/s, log scale", &bars(rows.collect())));
-    }
-    blocks.extend([table(&summary::sweep_table(sweep)), verdict(sweep.ok, &summary::sweep_verdict(sweep))]);
+    let p99 = |run: &RunResult| run.measured.latency.p99_ms.unwrap_or(0.0);
+    let floor = sweep.steps.iter().map(|step| p99(&step.run)).filter(|&ms| ms > 0.0).fold(f64::MAX, f64::min) / 2.0;
+    let rows = sweep.steps.iter().map(|step| {
+        let ms = p99(&step.run);
+        (optional(step.run.measured.offered_records_per_s), (ms / floor).log2().max(0.0), format!("{} ms", number(ms)))
+    });
+    let mut last = Vec::from_iter(sweep.caveats.iter().map(|text| warning(text)));
+    last.push(verdict(sweep.ok, &summary::sweep_verdict(sweep)));
+    let blocks = [
+        titled("p99 produce latency by offered records/s, log scale", &bars(rows.collect())),
+        table(&summary::sweep_table(sweep)),
+        last.join("\n"),
+        limit(&sweep.limit),
+    ];
     format!("\n{}", blocks.join("\n\n"))
+}
+
+fn limit(limit: &Limit) -> String {
+    facts(&summary::limit(limit).into_iter().map(|(label, text)| (label, wrap(&text))).collect())
+}
+
+/// Breaks the text of a fact into lines that fit beside its label.
+fn wrap(text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= COLUMNS - LABEL_COLUMNS) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join(&format!("\n{:LABEL_COLUMNS$}", ""))
 }
 
 pub(crate) fn table(table: &Table) -> String {
@@ -75,7 +94,7 @@ fn facts(facts: &Facts) -> String {
     facts.iter().map(|(label, text)| format!("{:<11} {text}", style(label).dim())).collect::<Vec<_>>().join("\n")
 }
 
-fn warning(text: &str) -> String {
+pub(crate) fn warning(text: &str) -> String {
     format!("{} {text}", style("warning:").yellow())
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::protocol::messages::{
-    api_versions::*, create_topics::*, delete_topics::*, fetch::*, init_producer_id::*, list_offsets::*, metadata::*,
-    produce::*, sasl_authenticate::*, sasl_handshake::*,
+    api_versions::*, create_topics::*, delete_topics::*, describe_log_dirs::*, fetch::*, init_producer_id::*,
+    list_offsets::*, metadata::*, produce::*, sasl_authenticate::*, sasl_handshake::*,
 };
 use wire::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, response_frame};
 use wire::record::{BatchBuilder, BatchView, Records};
@@ -53,6 +53,8 @@ pub(crate) struct State {
     pub(crate) topics_exist: bool,
     /// The time that each Produce request takes.
     pub(crate) delay: Duration,
+    /// The port in the metadata, if it is not the real one.
+    pub(crate) advertised_port: Option<u16>,
 }
 
 #[derive(Clone)]
@@ -117,6 +119,7 @@ impl Broker {
                 self.state().topics.remove(&*request.topic_names[0]);
                 Some(DeleteTopicsResponse { responses: vec![Default::default()], ..Default::default() })
             }),
+            ApiKey::DescribeLogDirs => handle(frame, |_: DescribeLogDirsRequest<'_>| Some(Default::default())),
             ApiKey::Metadata => handle(frame, |request| self.metadata(request)),
             ApiKey::ListOffsets => handle(frame, |request| self.list_offsets(request)),
             ApiKey::Produce => handle(frame, |request| self.produce(request)),
@@ -126,7 +129,8 @@ impl Broker {
     }
 
     fn metadata<'a>(&self, request: MetadataRequest<'a>) -> Option<MetadataResponse<'a>> {
-        let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port: self.port.into(), ..Default::default() };
+        let port = self.state().advertised_port.unwrap_or(self.port).into();
+        let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port, ..Default::default() };
         let topics = request.topics?.into_iter().map(|topic| MetadataResponseTopic {
             name: topic.name,
             partitions: vec![Default::default()],

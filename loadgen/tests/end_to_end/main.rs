@@ -7,13 +7,16 @@
 
 mod broker;
 
+use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use engine_runtime::io::linux;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use broker::{Broker, Fault, State};
 
@@ -42,14 +45,24 @@ impl Lab {
         Lab::new(State { fault: Some((fault, record)), ..State::default() })
     }
 
-    fn command(&self, words: &str) -> Command {
+    /// Returns a command that does not name the broker.
+    fn bare_command(&self, words: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_loadgen"));
         command.args(words.split_whitespace()).current_dir(&self.dir);
         // The warning about the fallback would be an extra line of output.
         if linux::check_io_uring().and_then(|()| linux::check_locked_memory(2)).is_err() {
             command.args(["--io", "epoll"]);
         }
-        if !words.starts_with("compare") && !words.contains(" -b ") {
+        for name in ["CORELOG_BOOTSTRAP", "CORELOG_COMMAND_CONFIG", "CORELOG_CONTEXT"] {
+            command.env_remove(name);
+        }
+        command.env("XDG_CONFIG_HOME", &self.dir);
+        command
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = self.bare_command(words);
+        if !words.starts_with("compare") && !words.starts_with("merge") && !words.contains(" -b ") {
             command.args(["-b", &format!("127.0.0.1:{}", self.broker.port), "--json", "result.json"]);
         }
         command
@@ -61,6 +74,14 @@ impl Lab {
         let output = self.command(words).output().unwrap();
         assert_eq!(output.status.code(), Some(status), "{output:?}");
         self.result()
+    }
+
+    /// Runs loadgen, checks that it passes, and returns its standard output.
+    #[track_caller]
+    fn output(&self, words: &str) -> String {
+        let output = self.command(words).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Checks that loadgen fails with a single line that contains `message`.
@@ -204,9 +225,11 @@ fn only_the_right_password_is_accepted_and_no_report_contains_it() {
 #[test]
 fn compare_reads_results_and_rejects_other_files() {
     let lab = Lab::new(State::default());
-    let text = lab.run(&format!("{RUN} {THOUSAND}"), 0).to_string();
+    let mut result = lab.run(&format!("{RUN} {THOUSAND}"), 0);
+    result["caveats"] = json!([]);
+    let text = result.to_string();
     lab.write("<script>.json", &text);
-    lab.run("compare result.json <script>.json --html page", 0);
+    lab.run("compare <script>.json <script>.json --html page", 0);
     assert!(lab.read("page").contains("(1.00×)") && !lab.read("page").contains("<script>"));
     lab.assert_rejected("compare result.json absent.json", "cannot read the result absent.json");
     for (contents, message) in [
@@ -244,4 +267,118 @@ fn an_existing_topic_is_neither_written_nor_deleted() {
     let lab = Lab::new(State { topics_exist: true, ..State::default() });
     lab.assert_rejected(RUN, "already exists");
     assert!(lab.broker.state().topics.values().map(|log| log.received).eq([0]));
+}
+
+#[test]
+fn a_short_run_says_so_and_gets_no_ratio() {
+    let lab = Lab::new(State::default());
+    let output = lab.output(&format!("{RUN} -r 100 -d 200ms"));
+    for expected in ["produce latency: share of samples", "█", "warning: the run measured only", "\nlimited by "] {
+        assert!(output.contains(expected), "a pipe gets {expected:?}: {output}");
+    }
+    let mut other = lab.result();
+    other["caveats"] = json!([]);
+    other["environment"][0] = json!(["brokers", "3"]);
+    lab.write("other.json", &other.to_string());
+    let output = lab.output("compare other.json result.json");
+    assert!(!output.contains('×') && output.contains("no ratio for result: the run measured only"), "{output}");
+    assert!(output.lines().any(|line| line.split_whitespace().eq(["brokers", "3", "1"])), "{output}");
+}
+
+#[test]
+fn the_cluster_is_selected_as_for_corelog() {
+    let lab = Lab::new(State::default());
+    let address = format!("127.0.0.1:{}", lab.broker.port);
+    let login = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.jaas.config=PlainLoginModule required";
+    lab.write("right", &format!("{login} username=alice password=open-sesame;"));
+    lab.write("wrong", &format!("{login} username=alice password=guess;"));
+    std::fs::create_dir(lab.dir.join("corelog")).unwrap();
+    let context = json!({"bootstrap": [address], "command_config": lab.dir.join("right")});
+    lab.write("corelog/contexts.json", &json!({"current": null, "contexts": {"lab": context}}).to_string());
+    let run = |flags: &str, variables: &[(&str, &str)]| {
+        let output =
+            lab.bare_command(&format!("{RUN} {THOUSAND} {flags}")).envs(variables.iter().copied()).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let logged_in = format!("{address}, 1 broker, SASL_PLAINTEXT");
+    assert!(run(&format!("--bootstrap-server {address} --command-config right"), &[]).contains(&logged_in));
+    assert!(run("", &[("CORELOG_BOOTSTRAP", &address), ("CORELOG_COMMAND_CONFIG", "right")]).contains(&logged_in));
+    assert!(run("--context lab", &[]).contains("(context lab), 1 broker, SASL_PLAINTEXT"));
+    assert!(run("--command-config wrong", &[("CORELOG_CONTEXT", "lab")]).contains("check the user name and password"));
+    assert!(run("--context lob", &[]).contains("Did you mean lab?"));
+}
+
+#[test]
+fn a_wrong_advertised_address_is_named_at_once() {
+    let lab = Lab::new(State { advertised_port: Some(1), ..State::default() });
+    lab.assert_rejected(RUN, "advertised address");
+}
+
+/// Returns the number of samples at each value of a result's latency histogram, from HdrHistogram's V2 encoding.
+fn buckets(latency: &Value) -> BTreeMap<u64, u64> {
+    let wrapped = BASE64_STANDARD.decode(latency["histogram"].as_str().unwrap()).unwrap();
+    let mut plain = Vec::new();
+    flate2::read::ZlibDecoder::new(&wrapped[8..]).read_to_end(&mut plain).unwrap();
+    let mut counts = BTreeMap::new();
+    let mut bucket = 0;
+    for varint in plain[40..].split_inclusive(|byte| byte & 0x80 == 0) {
+        match varint.iter().rfold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)) {
+            zeros if zeros % 2 == 1 => bucket += zeros / 2,
+            count => _ = counts.insert(bucket, count / 2),
+        }
+        bucket += 1;
+    }
+    counts
+}
+
+#[test]
+fn runs_that_start_together_merge_into_the_sum_of_their_histograms() {
+    let lab = Lab::new(State::default());
+    let start_ms = linux::wall_clock_ms() / 1000 * 1000 + 6000;
+    let children = [("a", 300), ("b", 500)].map(|(name, rate)| {
+        let words = format!(
+            "{RUN} -r {rate} -d 1s -q --start-at {} -b 127.0.0.1:{} --json {name}",
+            start_ms / 1000,
+            lab.broker.port
+        );
+        lab.command(&words).stdout(Stdio::null()).spawn().unwrap()
+    });
+    assert!(children.map(|mut child| child.wait().unwrap().success()) == [true; 2]);
+    let [a, b] = ["a", "b"].map(|name| serde_json::from_str::<Value>(&lab.read(name)).unwrap());
+    assert!([&a, &b].iter().all(|run| run["started_unix_ms"].as_i64() >= Some(start_ms - 2)));
+
+    let merged = lab.run("merge a b --json result.json --html page", 0);
+    assert!(
+        merged["records"] == 800 && merged["consumed"]["records"] == 800 && merged["offered_records_per_s"] == 800.0
+    );
+    for latency in ["latency", "end_to_end", "scheduling_delay"] {
+        let mut sum = buckets(&a[latency]);
+        buckets(&b[latency]).into_iter().for_each(|(bucket, count)| *sum.entry(bucket).or_default() += count);
+        assert_eq!(sum.values().sum::<u64>(), 800);
+        assert_eq!(buckets(&merged[latency]), sum);
+    }
+    assert!(lab.read("page").contains("2 processes"));
+
+    lab.assert_rejected("merge a a", "repeats a run");
+    lab.assert_rejected("merge result.json b", "repeats a run");
+    let mut later = b;
+    later["started_unix_ms"] = json!(start_ms + 3_600_000);
+    lab.write("later", &later.to_string());
+    lab.assert_rejected("merge a later", "did not overlap in time");
+    lab.assert_rejected("run --start-at 2020-01-01T00:00:00Z", "must be in the future");
+}
+
+#[test]
+fn ctrl_c_marks_the_step_of_a_sweep_as_interrupted() {
+    let lab = Lab::new(State::default());
+    let sweep = "sweep simple -s partitionsPerTopic=1 -s consumerGroups=false --warmup 0 -r 200 -d 10m -q";
+    let mut child = lab.command(sweep).stdout(Stdio::piped()).spawn().unwrap();
+    while lab.broker.state().topics.values().all(|log| log.received < 10) {
+        assert!(child.try_wait().unwrap().is_none());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Command::new("sh").args(["-c", &format!("kill -INT {}", child.id())]).status().unwrap();
+    let output = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
+    assert!(output.lines().any(|line| line.starts_with("200 ") && line.ends_with(" interrupted")), "{output}");
+    assert!(output.contains("the sweep ended before saturation"), "{output}");
 }

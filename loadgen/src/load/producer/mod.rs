@@ -176,6 +176,8 @@ pub(super) async fn run(client: Rc<Client>, shared: &Arc<Shared>, index: usize) 
         settled: Notify::default(),
         error: RefCell::default(),
     });
+    shared.initializing_producers.count_down();
+    shared.wait_for(io, &shared.initializing_producers).await;
     producer.route(&job.topic);
     let result = future::or(producer.produce(transactions), producer.supervise()).await;
     producer.links.take().iter().for_each(|link| link.close());
@@ -197,6 +199,7 @@ impl Producer {
         while !self.links.borrow().iter().all(|link| link.is_connected()) {
             io.sleep_aligned(CHECK_INTERVAL / 5).await;
         }
+        self.shared.connecting_producers.count_down();
         self.shared.connecting.count_down();
         let start = self.shared.started(io).await;
         self.queues.borrow_mut().end = self.shared.end(start);

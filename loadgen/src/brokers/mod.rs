@@ -1,0 +1,163 @@
+//! Learns about the brokers through their client ports: before a run in a [`Survey`], and during it from samples of
+//! their [`stats`], which [`usage`] turns into the load of each core and disk. Only Corelog has these statistics.
+
+pub(crate) mod stats;
+pub(crate) mod usage;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use engine_client::error::code_of;
+use engine_client::{Broker, Client, admin};
+use engine_runtime::io::Class;
+use wire::protocol::ErrorCode;
+
+use crate::units::{cpu_list, plural};
+use stats::NodeStats;
+
+/// How long a survey waits for the other brokers, once one has responded.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The state of the cluster before a run.
+#[derive(Clone, Default)]
+pub(crate) struct Survey {
+    /// The brokers that have responded.
+    pub(crate) brokers: Vec<Surveyed>,
+    /// The reasons why information is missing.
+    pub(crate) notes: BTreeSet<String>,
+}
+
+/// One broker of a [`Survey`].
+#[derive(Clone)]
+pub(crate) struct Surveyed {
+    pub(crate) broker: Broker,
+    /// The time of a small request on an open connection.
+    pub(crate) round_trip: Duration,
+    /// The free space of the fullest log directory.
+    pub(crate) free_bytes: Option<u64>,
+    pub(crate) stats: Option<NodeStats>,
+}
+
+impl Survey {
+    /// Contacts each of `brokers` at its advertised address.
+    ///
+    /// # Errors
+    /// If no broker can be reached there.
+    pub(crate) async fn take(client: &Client, brokers: &[Broker]) -> Result<Survey> {
+        let io = &client.io;
+        let client = Client::new(io.clone(), client.cluster.clone());
+        let results = Rc::new(RefCell::new(BTreeMap::new()));
+        for broker in brokers.iter().cloned() {
+            let client = client.clone();
+            let results = results.clone();
+            io.spawn(Class::Foreground, async move {
+                let result = ask(&client, &broker).await;
+                results.borrow_mut().insert(broker, result);
+            });
+        }
+        let distinct = BTreeSet::from_iter(brokers);
+        let mut deadline = None;
+        while results.borrow().len() < distinct.len() && deadline.is_none_or(|deadline| io.now() < deadline) {
+            if results.borrow().values().any(Result::is_ok) {
+                deadline.get_or_insert(io.now() + STRAGGLER_TIMEOUT);
+            }
+            io.sleep(POLL_INTERVAL).await;
+        }
+        let mut survey = Survey::default();
+        let mut results = results.take();
+        let is_unreachable = results.values().all(Result::is_err);
+        for broker in distinct {
+            let reason = match results.remove(broker) {
+                Some(Ok((surveyed, note))) => {
+                    survey.brokers.push(surveyed);
+                    survey.notes.extend(note);
+                    continue;
+                }
+                Some(Err(error)) => format!("{error:#}"),
+                None => format!("{} does not respond", broker.address),
+            };
+            let text = format!(
+                "{reason}. The cluster gave this as a broker's advertised address; if that broker is running, correct its \
+                 --advertise or advertised.listeners"
+            );
+            if is_unreachable {
+                bail!(text);
+            }
+            survey.notes.insert(text);
+        }
+        Ok(survey)
+    }
+
+    /// Returns the brokers that report statistics.
+    pub(crate) fn with_stats(&self) -> impl Iterator<Item = (&Surveyed, &NodeStats)> {
+        self.brokers.iter().filter_map(|broker| Some((broker, broker.stats.as_ref()?)))
+    }
+
+    /// Returns the free space of the fullest log directory, if every broker reports it.
+    pub(crate) fn min_free_bytes(&self) -> Option<u64> {
+        self.brokers.iter().map(|broker| broker.free_bytes).min().flatten()
+    }
+
+    /// Returns the CPUs of this machine to which cores of Corelog are pinned: only those of shards, or all.
+    pub(crate) fn local_cpus(&self, only_shards: bool) -> BTreeSet<usize> {
+        let local = self.with_stats().filter(|(it, _)| it.broker.address.ip().is_loopback());
+        let cores = local.flat_map(|(_, stats)| &stats.cores);
+        cores.filter(|core| core.is_shard || !only_shards).filter_map(|core| core.cpu).collect()
+    }
+
+    /// Returns the release, the I/O backend and the pinning of the brokers, each with a label.
+    pub(crate) fn describe(&self) -> Vec<(String, String)> {
+        let fact = |label: &str, describe: fn(&NodeStats) -> String| {
+            let mut ids = BTreeMap::<_, Vec<_>>::new();
+            self.with_stats()
+                .for_each(|(_, stats)| ids.entry(describe(stats)).or_default().push(stats.node_id.to_string()));
+            let texts = ids.iter().map(|(text, of)| match ids.len() {
+                1 => text.clone(),
+                _ => format!("{text} (broker {})", of.join(", ")),
+            });
+            (!ids.is_empty()).then(|| (label.to_owned(), Vec::from_iter(texts).join("; ")))
+        };
+        let facts = [
+            fact("release", |stats| format!("Corelog {} with {}", stats.version, stats.io_backend)),
+            fact("pinning", describe_pinning),
+        ];
+        facts.into_iter().flatten().collect()
+    }
+}
+
+fn describe_pinning(stats: &NodeStats) -> String {
+    let cpus = |is_shard| {
+        let cores = stats.cores.iter().filter(|core| core.is_shard == is_shard);
+        cpu_list(cores.filter_map(|core| core.cpu))
+    };
+    let shards = format!("{} on {}", plural(stats.shards(), "shard"), cpus(true));
+    if stats.shards() < stats.cores.len() { format!("{shards}, metadata on {}", cpus(false)) } else { shards }
+}
+
+/// Surveys one broker. Also returns a note if its statistics are missing although it is Corelog.
+async fn ask(client: &Client, broker: &Broker) -> Result<(Surveyed, Option<String>)> {
+    let mut connection = client.connect(broker).await?;
+    let asked_at = client.io.now();
+    let is_corelog = stats::is_corelog(&mut connection).await.unwrap_or(false);
+    let round_trip = client.io.now().since(asked_at);
+    let free_bytes = admin::min_free_bytes(&mut connection).await.ok().flatten();
+    let mut surveyed = Surveyed { broker: broker.clone(), round_trip, free_bytes, stats: None };
+    if !is_corelog {
+        return Ok((surveyed, None));
+    }
+    let reason = match stats::request(&mut connection).await.and_then(|body| NodeStats::parse(&body)) {
+        Ok(stats) => {
+            surveyed.stats = Some(stats);
+            return Ok((surveyed, None));
+        }
+        Err(error) if code_of(&error) == Some(ErrorCode::ClusterAuthorizationFailed) => {
+            "this user needs Describe on the cluster".to_owned()
+        }
+        Err(error) => format!("{error:#}"),
+    };
+    Ok((surveyed, Some(format!("the report has no statistics of the brokers: {reason}"))))
+}

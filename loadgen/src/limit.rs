@@ -1,0 +1,324 @@
+//! Decides what limited a run, and whether its result is fit for a comparison.
+//!
+//! A resource is named only if a measurement shows that it was saturated. If several were, the fullest CPU resource
+//! comes first, then the disk, then the network. The requests in flight are named only if nothing was saturated and the
+//! latency is explained by flushes and round trips. Everything else is unknown.
+
+use std::collections::BTreeMap;
+
+use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource};
+use crate::units::{bytes, count, number, percent, plural};
+
+/// A CPU, disk or link that is busy for this share of the time is saturated.
+const SATURATED: f64 = 0.85;
+/// If the busiest CPU is saturated and the CPUs average this share, all cores are the limit.
+const ALL_CORES_MEAN: f64 = 0.7;
+/// Cores that use this share of a CPU are also charged with the kernel's work on it, such as network interrupts.
+const MAIN_USER_OF_CPU: f64 = 0.5;
+/// Durable writes of this mean size are bound by the bandwidth of a disk, and not by its latency.
+const LARGE_WRITE_BYTES: f64 = 256.0 * 1024.0;
+/// Concurrent writes that take this many times as long as on an idle disk wait for each other.
+const CONGESTED_SLOWDOWN: f64 = 3.0;
+/// A request that does not queue waits for at most this many durable writes or round trips, plus [`SLACK_MS`].
+const UNQUEUED_STEPS: f64 = 4.0;
+const SLACK_MS: f64 = 2.0;
+/// A shorter measurement, in seconds, is dominated by caches and by the start.
+const MIN_MEASURED_S: f64 = 3.0;
+/// A shard with less than this share of the mean traffic is idle.
+const IDLE_SHARE: f64 = 0.1;
+
+fn limit(resource: Resource, evidence: String, next: &str) -> Limit {
+    Limit { resource, evidence, next: next.to_owned() }
+}
+
+/// Returns the verdict on a run. `has_producers` is false for `loadgen consume`.
+pub(crate) fn find(measured: &Measurements, has_producers: bool) -> Limit {
+    if measured.failures.count > u64::from(measured.overloaded) || measured.throughput.records == 0 {
+        let evidence = "The run failed, or ended before it measured anything.".to_owned();
+        return limit(Resource::Unknown, evidence, "Remove the cause, and run it again.");
+    }
+    let overview = overview(measured);
+    if let Some(rate) = measured.offered_records_per_s.filter(|_| measured.keeps_up()) {
+        let evidence = format!("The cluster kept up with {} records/s. {overview}", count(rate));
+        return limit(Resource::OfferedRate, evidence, "Find the maximum with `loadgen sweep`, or raise --rate.");
+    }
+    let cluster = measured.cluster.as_ref();
+    if let Some(cluster) = cluster.filter(|cluster| cluster.throttled_connections >= 0.25) {
+        let evidence = format!("On average, quotas held back {} connections.", number(cluster.throttled_connections));
+        return limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`.");
+    }
+    let cpus = cluster.map(busy_cpus).unwrap_or_default();
+    let cores = saturated_cores(&cpus).filter(|_| !measured.loadgen_saturated || cpus[0].0 >= measured.loadgen_busy);
+    let saturated = cores
+        .or_else(|| saturated_loadgen(measured))
+        .or_else(|| saturated_disk(cluster?))
+        .or_else(|| saturated_link(measured));
+    if let Some(found) = saturated {
+        return Limit { evidence: format!("{} {overview}", found.evidence), ..found };
+    }
+    let Some(cluster) = cluster else {
+        let evidence = format!("{overview} The brokers reported no statistics.");
+        return limit(Resource::Unknown, evidence, "Look at the CPUs and disks of the brokers during a run.");
+    };
+    if !has_producers || measured.consumers_behind {
+        let evidence = format!("No measured resource was saturated while the consumers read. {overview}");
+        return limit(Resource::Unknown, evidence, "Try more consumers, and look at the disk reads of the brokers.");
+    }
+    explain_latency(measured, cluster, &overview)
+}
+
+/// States the load of the busiest resource of each kind.
+fn overview(measured: &Measurements) -> String {
+    let mut parts = Vec::new();
+    if let Some(cluster) = &measured.cluster {
+        parts.extend(busy_cpus(cluster).first().map(|(busy, _)| format!("the busiest broker CPU {}", percent(*busy))));
+        let disk = cluster.disks.iter().map(|disk| disk.busy).reduce(f64::max);
+        parts.extend(disk.map(|busy| format!("the busiest disk {}", percent(busy))));
+    }
+    parts.push(format!("loadgen {}", percent(measured.loadgen_busy)));
+    format!("Busy: {}.", parts.join(", "))
+}
+
+/// Returns the load of each CPU that runs a shard, with its busiest core. The busiest CPU is first.
+fn busy_cpus(cluster: &ClusterLoad) -> Vec<(f64, &CoreLoad)> {
+    let mut by_cpu = BTreeMap::<_, Vec<_>>::new();
+    for (index, core) in cluster.cores.iter().enumerate() {
+        by_cpu.entry((core.host, core.cpu.ok_or(index))).or_default().push(core);
+    }
+    let load = |cores: Vec<_>| {
+        let own: f64 = cores.iter().map(|core: &&CoreLoad| core.busy).sum();
+        let shards = cores.into_iter().filter(|core| core.shard.is_some());
+        let busiest = shards.max_by(|a, b| a.busy.total_cmp(&b.busy))?;
+        let whole = busiest.cpu_busy.filter(|_| own >= MAIN_USER_OF_CPU && !cluster.shares_cpus);
+        Some((own.max(whole.unwrap_or(0.0)).min(1.0), busiest))
+    };
+    let mut cpus = Vec::from_iter(by_cpu.into_values().filter_map(load));
+    cpus.sort_by(|a, b| b.0.total_cmp(&a.0));
+    cpus
+}
+
+fn saturated_cores(cpus: &[(f64, &CoreLoad)]) -> Option<Limit> {
+    let (max, busiest) = cpus.first().filter(|(busy, _)| *busy >= SATURATED)?;
+    let sum: f64 = cpus.iter().map(|(busy, _)| busy).sum();
+    let mean = sum / cpus.len() as f64;
+    if mean >= ALL_CORES_MEAN {
+        let evidence = format!("The shards kept {} {} busy.", plural(cpus.len(), "CPU"), percent(mean));
+        let next = "Give the broker more CPUs with --cores or --shards, add brokers, or send larger batches.";
+        return Some(limit(Resource::AllCores, evidence, next));
+    }
+    let others = percent((sum - max) / (cpus.len() - 1) as f64);
+    let evidence =
+        format!("{} was {} busy, and the others {others} on average.", capitalized(&busiest.name()), percent(*max));
+    let next = "Spread the load over more partitions and connections: one core serves each of them.";
+    Some(limit(Resource::OneCore, evidence, next))
+}
+
+fn capitalized(text: &str) -> String {
+    text[..1].to_uppercase() + &text[1..]
+}
+
+fn saturated_loadgen(measured: &Measurements) -> Option<Limit> {
+    let shared = measured.cluster.as_ref().filter(|cluster| cluster.shares_cpus).and_then(|cluster| {
+        let busy: Vec<f64> = busy_cpus(cluster).iter().map(|(_, core)| core.cpu_busy).collect::<Option<_>>()?;
+        Some(busy.iter().sum::<f64>() / busy.len() as f64)
+    });
+    if let Some(busy) = shared.filter(|busy| *busy >= SATURATED) {
+        let evidence = format!("loadgen competed with the shards for their CPUs, which were {} busy.", percent(busy));
+        let next = "Run loadgen on another machine, or give it and the broker different --cores.";
+        return Some(limit(Resource::Loadgen, evidence, next));
+    }
+    let evidence = format!("Its threads ran or waited for a CPU {} of the time.", percent(measured.loadgen_busy));
+    let next = "Give loadgen more idle CPUs with --cores, or run it on several machines with --start-at.";
+    measured.loadgen_saturated.then(|| limit(Resource::Loadgen, evidence, next))
+}
+
+fn saturated_disk(cluster: &ClusterLoad) -> Option<Limit> {
+    let is_saturated = |disk: &&DiskLoad| {
+        let is_congested = disk.slowdown >= CONGESTED_SLOWDOWN && disk.writes_in_flight >= 2.0;
+        disk.busy >= SATURATED && (is_congested || disk.write_bytes >= LARGE_WRITE_BYTES)
+    };
+    let disk = cluster.disks.iter().filter(is_saturated).max_by(|a, b| a.write_ms.total_cmp(&b.write_ms))?;
+    let evidence = format!(
+        "The disk of {} on broker {} wrote {} MB/s. Its durable writes had {} and took {} ms on average, with {} in flight.",
+        disk.path,
+        disk.broker,
+        number(disk.mb_per_s),
+        bytes(disk.write_bytes as u64),
+        number(disk.write_ms),
+        number(disk.writes_in_flight),
+    );
+    Some(limit(
+        Resource::Disk,
+        evidence,
+        "Use a faster disk, add one with another --data-dir, or compress the records.",
+    ))
+}
+
+const NETWORK_REMEDY: &str =
+    "Use a faster link, compress the records, or run loadgen on several machines with --start-at.";
+
+fn saturated_link(measured: &Measurements) -> Option<Limit> {
+    // A virtual interface can exceed the speed that it reports, which then means nothing.
+    let link = measured.link.as_ref().filter(|link| (SATURATED..1.02).contains(&link.share()))?;
+    let evidence = format!(
+        "The interface {} carried {} MB/s, {} of its speed.",
+        link.interface,
+        number(link.mb_per_s),
+        percent(link.share())
+    );
+    Some(limit(Resource::Network, evidence, NETWORK_REMEDY))
+}
+
+/// Finds out where the requests waited, in a run that saturated no measured resource.
+fn explain_latency(measured: &Measurements, cluster: &ClusterLoad, overview: &str) -> Limit {
+    let Some(inside_ms) = cluster.produce_ms else {
+        return limit(Resource::Unknown, format!("The brokers measured no requests. {overview}"), "Run it for longer.");
+    };
+    let rows = Vec::from_iter(measured.rows().iter().filter(|row| !row.warmup));
+    let in_flight = rows.iter().map(|row| row.in_flight as f64).sum::<f64>() / rows.len().max(1) as f64;
+    // In an open loop, the latency includes the backlog. Little's law gives the time since the send.
+    let total_ms = match measured.offered_records_per_s {
+        None => measured.latency.mean_ms.unwrap_or(0.0),
+        Some(_) => in_flight * measured.throughput.seconds * 1e3 / measured.throughput.requests.max(1) as f64,
+    };
+    let outside_ms = total_ms - inside_ms;
+    let write_ms = cluster.disks.iter().map(|disk| disk.write_ms).fold(0.0, f64::max);
+    let times = format!(
+        "A request took {} ms, {} ms of them in the broker.",
+        number(total_ms),
+        number(inside_ms.min(total_ms))
+    );
+    if outside_ms > inside_ms && outside_ms > UNQUEUED_STEPS * cluster.round_trip_ms + SLACK_MS {
+        let evidence = format!("{times} An idle round trip takes {} ms. {overview}", number(cluster.round_trip_ms));
+        return match cluster.cores.iter().all(|core| core.host.is_loopback()) {
+            true => limit(Resource::Unknown, evidence, "Look for other processes that use this machine's CPUs."),
+            false => limit(Resource::Network, evidence, NETWORK_REMEDY),
+        };
+    }
+    if inside_ms > UNQUEUED_STEPS * write_ms + SLACK_MS {
+        let evidence = format!("{times} A durable write took only {} ms. {overview}", number(write_ms));
+        return limit(
+            Resource::Unknown,
+            evidence,
+            "Look at the replication lag and the memory of the brokers with `corelog top`.",
+        );
+    }
+    let evidence =
+        format!("Nothing was saturated, with {} requests in flight on average. {times} {overview}", number(in_flight));
+    limit(Resource::InFlight, evidence, "Raise producersPerTopic, maxInFlight or batchSize with --set.")
+}
+
+/// Returns a caveat if the measurement was too short for a comparison.
+pub(crate) fn too_short(measured: &Measurements) -> Option<String> {
+    let seconds = measured.throughput.seconds;
+    // The last record of a run is due a little before its end.
+    (seconds < MIN_MEASURED_S * 0.95).then(|| {
+        format!(
+            "the run measured only {} s, and {MIN_MEASURED_S} s are needed; raise --duration or --max-bytes",
+            number(seconds)
+        )
+    })
+}
+
+/// Returns a caveat if some shards got almost no records or no requests, so that the result is not the maximum.
+pub(crate) fn idle_shards(measured: &Measurements) -> Option<String> {
+    let shards = Vec::from_iter(measured.cluster.as_ref()?.shards());
+    let idle = |traffic: fn(&CoreLoad) -> f64| {
+        let mean = shards.iter().map(|core| traffic(core)).sum::<f64>() / shards.len() as f64;
+        shards.iter().filter(|core| traffic(core) < mean * IDLE_SHARE).count()
+    };
+    let causes = [
+        (idle(|core| core.appended_mb_per_s), "stored almost no records; use more partitions"),
+        (idle(|core| core.received_mb_per_s), "received almost no requests; use more producers"),
+    ];
+    let (idle, cause) = causes.into_iter().find(|(idle, _)| *idle > 0)?;
+    Some(format!("{idle} of {} shards {cause}", shards.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::result::{LinkLoad, Throughput};
+
+    /// Returns a closed loop on a remote broker, with a shard on each CPU, in which nothing is saturated.
+    fn run(busy: &[f64]) -> Measurements {
+        let core = |(index, &busy)| CoreLoad {
+            broker: 1,
+            host: [10, 0, 0, 1].into(),
+            shard: Some(index),
+            cpu: Some(index),
+            busy,
+            cpu_busy: None,
+            received_mb_per_s: busy,
+            appended_mb_per_s: 1.0,
+            busy_percent: Vec::new(),
+        };
+        let cluster = ClusterLoad {
+            cores: busy.iter().enumerate().map(core).collect(),
+            disks: vec![DiskLoad {
+                busy: 0.95,
+                writes_in_flight: 1.0,
+                write_ms: 1.0,
+                slowdown: 4.0,
+                ..Default::default()
+            }],
+            produce_ms: Some(1.5),
+            round_trip_ms: 0.2,
+            ..ClusterLoad::default()
+        };
+        let throughput =
+            Throughput { seconds: 10.0, records: 1000, records_per_s: Some(100.0), ..Throughput::default() };
+        let mut measured = Measurements { cluster: Some(cluster), throughput, ..Measurements::default() };
+        measured.latency.mean_ms = Some(2.0);
+        measured
+    }
+
+    fn verdict(busy: &[f64], change: impl FnOnce(&mut Measurements)) -> Resource {
+        let mut measured = run(busy);
+        change(&mut measured);
+        find(&measured, true).resource
+    }
+
+    fn cluster(measured: &mut Measurements) -> &mut ClusterLoad {
+        measured.cluster.as_mut().unwrap()
+    }
+
+    const CALM: [f64; 4] = [0.2; 4];
+
+    #[test]
+    fn a_saturated_resource_is_named() {
+        assert_eq!(verdict(&[0.95, 0.9, 0.8, 0.7], |_| ()), Resource::AllCores);
+        assert_eq!(verdict(&[0.1, 0.95, 0.1, 0.2], |_| ()), Resource::OneCore);
+        let share_a_cpu = |it: &mut Measurements| cluster(it).cores.iter_mut().for_each(|core| core.cpu = Some(0));
+        assert_eq!(verdict(&[0.24; 4], share_a_cpu), Resource::AllCores);
+        assert_eq!(verdict(&CALM, |it| cluster(it).disks[0].writes_in_flight = 8.0), Resource::Disk);
+        assert_eq!(verdict(&CALM, |it| cluster(it).disks[0].write_bytes = 1e6), Resource::Disk);
+        assert_eq!(verdict(&CALM, |it| cluster(it).throttled_connections = 2.0), Resource::Quota);
+        let starve = |it: &mut Measurements| (it.loadgen_saturated, it.loadgen_busy) = (true, 0.99);
+        assert_eq!(verdict(&[0.9; 4], starve), Resource::Loadgen);
+        let link = |mb_per_s| Some(LinkLoad { interface: "eth0".into(), mb_per_s, max_mb_per_s: 125.0 });
+        assert_eq!(verdict(&CALM, |it| it.link = link(118.0)), Resource::Network);
+        assert_eq!(verdict(&CALM, |it| it.link = link(500.0)), Resource::InFlight);
+    }
+
+    #[test]
+    fn without_saturation_the_latency_decides() {
+        assert_eq!(verdict(&CALM, |_| ()), Resource::InFlight);
+        assert_eq!(verdict(&CALM, |it| it.latency.mean_ms = Some(50.0)), Resource::Network);
+        let far = |it: &mut Measurements| (it.latency.mean_ms, cluster(it).round_trip_ms) = (Some(50.0), 45.0);
+        assert_eq!(verdict(&CALM, far), Resource::InFlight);
+        let slow_follower =
+            |it: &mut Measurements| (it.latency.mean_ms, cluster(it).produce_ms) = (Some(51.0), Some(50.0));
+        assert_eq!(verdict(&CALM, slow_follower), Resource::Unknown);
+        assert_eq!(verdict(&CALM, |it| it.cluster = None), Resource::Unknown);
+        assert_eq!(verdict(&[0.95; 4], |it| it.failures.add("lost".into())), Resource::Unknown);
+        assert_eq!(verdict(&[0.95; 4], |it| it.offered_records_per_s = Some(100.0)), Resource::OfferedRate);
+    }
+
+    #[test]
+    fn idle_shards_are_counted() {
+        assert_eq!(idle_shards(&run(&CALM)), None);
+        let caveat = idle_shards(&run(&[0.9, 0.0, 0.0, 0.001])).unwrap();
+        assert_eq!(caveat, "3 of 4 shards received almost no requests; use more producers");
+    }
+}

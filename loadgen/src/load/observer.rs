@@ -1,0 +1,105 @@
+//! Samples the statistics of the brokers during a run, each on a connection of its own.
+//!
+//! The responses are parsed only after the run, because the monitor shares its CPU with a load thread. The counters are
+//! totals, so a long run can drop every second sample and lose only detail.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine_client::{Broker, Client};
+use engine_runtime::io::{Class, Instant, Io};
+
+use super::{CHECK_INTERVAL, Plan};
+use crate::brokers::stats::{self, NodeStats};
+use crate::brokers::usage::{self, Samples};
+use crate::result::ClusterLoad;
+
+/// A run has about this many samples, unless their interval would be outside of the next two limits.
+const TYPICAL_SAMPLES: u32 = 12;
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// The most samples that are kept of one broker.
+const MAX_SAMPLES: usize = 240;
+/// How long the report waits for the last samples.
+const LAST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct Observer {
+    io: Io,
+    brokers: Vec<Rc<Observed>>,
+}
+
+struct Observed {
+    broker: Broker,
+    /// The time of each response in seconds since the start, and its body.
+    responses: RefCell<Vec<(f64, Vec<u8>)>>,
+    /// The next sample is the last.
+    is_stopping: Cell<bool>,
+    is_done: Cell<bool>,
+}
+
+impl Observer {
+    /// Takes samples from `start` on.
+    pub(super) fn start(io: &Io, plan: &Plan, start: Instant) -> Observer {
+        let client = Client::new(io.clone(), plan.cluster.clone());
+        let interval = ((plan.warmup + plan.duration) / TYPICAL_SAMPLES).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        let observe = |broker: &Broker| {
+            let (responses, is_stopping, is_done) = Default::default();
+            let observed = Rc::new(Observed { broker: broker.clone(), responses, is_stopping, is_done });
+            io.spawn(Class::Foreground, observed.clone().sample(client.clone(), start, interval));
+            observed
+        };
+        Observer { io: io.clone(), brokers: plan.survey.with_stats().map(|(it, _)| observe(&it.broker)).collect() }
+    }
+
+    /// Takes a last sample of each broker.
+    pub(super) fn stop(&self) {
+        self.brokers.iter().for_each(|broker| broker.is_stopping.set(true));
+    }
+
+    /// Returns the load during `measured`, which is in seconds since the start.
+    pub(super) async fn finish(self, measured: Range<f64>) -> Option<ClusterLoad> {
+        let deadline = self.io.now() + LAST_SAMPLE_TIMEOUT;
+        while !self.brokers.iter().all(|broker| broker.is_done.get()) && self.io.now() < deadline {
+            self.io.sleep(CHECK_INTERVAL / 5).await;
+        }
+        let parse = |observed: &Rc<Observed>| {
+            let responses = observed.responses.take().into_iter();
+            let taken = responses.filter_map(|(at, body)| Some((at, NodeStats::parse(&body).ok()?))).collect();
+            Samples { host: observed.broker.address.ip(), taken }
+        };
+        usage::summarize(&Vec::from_iter(self.brokers.iter().map(parse)), measured)
+    }
+}
+
+impl Observed {
+    /// A broker that fails has no samples until it returns. That is no failure of the run.
+    async fn sample(self: Rc<Self>, client: Rc<Client>, start: Instant, mut interval: Duration) {
+        let io = &client.io;
+        let mut connection = None;
+        let mut due = start;
+        while !self.is_done.get() {
+            while io.now() < due && !self.is_stopping.get() {
+                io.sleep_until(due.min(io.now() + CHECK_INTERVAL)).await;
+            }
+            let is_last = self.is_stopping.get();
+            if connection.is_none() {
+                connection = client.connect(&self.broker).await.ok();
+            }
+            if let Some(mut open) = connection.take()
+                && let Ok(body) = stats::request(&mut open).await
+            {
+                connection = Some(open);
+                let mut responses = self.responses.borrow_mut();
+                if responses.len() == MAX_SAMPLES {
+                    *responses = responses.drain(..).step_by(2).collect();
+                    interval *= 2;
+                }
+                responses.push((io.now().since(start).as_secs_f64(), body));
+            }
+            due = (due + interval).max(io.now() + interval / 2);
+            self.is_done.set(is_last);
+        }
+    }
+}

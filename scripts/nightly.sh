@@ -21,7 +21,7 @@ export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
   large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines
-  old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli deploy soak)
+  old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -140,6 +140,7 @@ step_epoll() {
 }
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
 step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }
+step_explain() { scripts/check/explain.sh; }
 step_deploy() { scripts/check/deploy.sh; }
 step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
 

@@ -179,7 +179,7 @@ def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: No
     path.unlink(missing_ok=True)
     # A limit on the volume would shorten the warm-up, so the loop below limits the disk usage instead.
     options = (f"--bootstrap 127.0.0.1:{broker.port} --rate {case.rate or 0} --warmup {warmup}s --duration {duration}s "
-               f"--set maxBytes=0 --prefix {PREFIX} --keep-topics {broker.topic_options()}")
+               f"--set maxBytes=0 --set autoSize=false --prefix {PREFIX} --keep-topics {broker.topic_options()}")
     if case.codec:
         options += f" --set payload=text --set compression={case.codec}"
     if case.partitions:

@@ -175,8 +175,8 @@ def decommission_dead(cluster):
     node = cluster.voters()[0]
     step(f"kill node {node}")
     cluster.kill(node)
-    is_fenced = lambda it: it["id"] == node and it["state"] == "fenced"
-    wait_until("the node to be fenced", lambda: any(map(is_fenced, cluster.query("cluster status")["nodes"])))
+    is_down = lambda it: it["id"] == node and it["state"] == "down"
+    wait_until("the node to be down", lambda: any(map(is_down, cluster.query("cluster status")["nodes"])))
     cluster.run(f"node decommission {node} --yes")
     status = cluster.wait_until_healthy()
     require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")

@@ -511,7 +511,7 @@ def kill_node_and_explain(ui):
     expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
     cluster("kill", victim)
     expect(ui.stat("Nodes up")).to_have_text("2 of 3")
-    state = ui.rows("Disks").filter(has_text=f"Node {victim}").get_by_role("link", name=re.compile("Down|Fenced"))
+    state = ui.rows("Disks").filter(has_text=f"Node {victim}").get_by_role("link", name="Down")
     expect(state).to_be_visible()
     ui.view_in_both_themes("node-down")
     state.click()

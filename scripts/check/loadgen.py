@@ -34,9 +34,9 @@ def process(words, **options):
 
 
 @contextlib.contextmanager
-def broker(command, port):
+def broker(command, port, parent=None):
     """Runs the broker that `command` returns for a new data directory, and waits until it listens."""
-    with tempfile.TemporaryDirectory() as data, Broker(command(data), f"broker-{port}.log") as started:
+    with tempfile.TemporaryDirectory(dir=parent) as data, Broker(command(data), f"broker-{port}.log") as started:
         started.wait_until_listening(port)
         yield
 
@@ -114,11 +114,13 @@ def check_security():
              "--tls-ca certs/ca.pem --scram-users users --config sasl.properties")
     run = "run --rate 0 --warmup 0 --max-bytes 1MB --tls-ca certs/ca.pem"
 
-    def assert_rejected(words, message):
-        done = execute(*loadgen_command("rejected", words, sasl), check=False)
+    def assert_rejected(words, message, address=sasl):
+        done = execute(*loadgen_command("rejected", words, address), check=False)
         assert done.returncode == 1 and done.stderr.count("\n") == 1 and message in done.stderr, done
 
     with broker(lambda data: corelog(data, flags), PORT + 11):
+        loadgen("command-config", "run --rate 0 --warmup 0 --max-bytes 1MB --command-config certs/client-app.properties", tls)
+        assert_rejected(run, "--tls-cert", tls)
         loadgen("client-certificate", f"{run} --tls-cert certs/client-app.pem", tls)
         for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
             login = f"{run} --user app --sasl-mechanism {mechanism} --password-file"
@@ -191,8 +193,83 @@ def check_pages():
         dom, messages = open_page(name)
         assert not messages, messages
         assert dom.count('<svg class="chart"') == charts and "NaN" not in dom, f"{name}.html has missing charts"
+        assert ('<svg class="heat"' in dom) == is_corelog() and "imited by" in dom, f"{name}.html has no verdict"
     Path("broken.html").write_text(Path("run.html").read_text().replace("<main>", '<main><img src="http://a.invalid">'))
     assert open_page("broken")[1], "a page with an external resource must cause a console message"
+
+
+def is_corelog():
+    return "--kafka" not in sys.argv
+
+
+@contextlib.contextmanager
+def tuned_broker(flags, parent=None, port=PORT + 30):
+    """Runs a broker with `flags`, and yields its address."""
+    words = f"--listen 127.0.0.1:{port} --http off --memory 1GiB --set {NO_REBALANCE_DELAY} {flags}".split()
+    with broker(lambda data: [BROKER, "--data-dir", data, *words], port, parent):
+        yield f"127.0.0.1:{port}"
+
+
+def check_tuning():
+    first, second = sorted(os.sched_getaffinity(0))[:2]
+    with tuned_broker("--cores " + ",".join([f"{first},{second}"] * 8)) as address:
+        result = loadgen("sixteen", "run throughput --duration 3s", address)
+        shards = [core for core in result["cluster"]["cores"] if core["shard"] is not None]
+        assert len(shards) == 16 and all(core["received_mb_per_s"] > 0 and core["appended_mb_per_s"] > 0 for core in shards)
+        narrow = loadgen("narrow", "run throughput --duration 1s --set autoSize=false", address)
+        assert any("of 16 shards" in caveat for caveat in narrow["caveats"]), narrow["caveats"]
+    for name, cores in {"one": f"{first}", "two": f"{first},{second}"}.items():
+        Path("cores.toml").write_text(f'cores = "{cores}"\n')
+        with tuned_broker("--config cores.toml") as address:
+            loadgen(name, f"sweep {BRIEF} --max-rate 2000", address)
+    output = execute(LOADGEN, "compare", "one.json", "two.json").stdout
+    assert re.search(f"pinning +1 shard on CPU {first}, .* 2 shards on CPUs {first}", output), output
+    assert "no ratio for one: the sweep ended before saturation" in output and "×" not in output, output
+    with tuned_broker("--set authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer "
+                      f"--set allow.everyone.if.no.acl.found=true --cores {first}") as address:
+        execute(BROKER, *f"acl allow --user other --cluster --operation describe -b {address}".split())
+        denied = loadgen("denied", f"run {BRIEF}", address)
+        assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0], denied["warnings"]
+
+
+def check_measure():
+    with tempfile.TemporaryDirectory() as scratch:
+        command = [BROKER, "tune", "--measure", "--scratch", scratch, "--rounds", "2", "--duration", "1s"]
+        two_cpus = {"preexec_fn": lambda: os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])}
+        output = execute(*command, **two_cpus).stdout
+        assert "Best flags" in output and "imited by" in Path("corelog-tune.html").read_text(), output
+        with process(command, stderr=subprocess.PIPE, **two_cpus) as tune:
+            wait_until("loadgen runs", lambda: list(Path(scratch).glob("*/loadgen.log")))
+            tune.send_signal(signal.SIGINT)
+            assert tune.wait(TIMEOUT) == 130, tune.stderr.read()
+        assert not os.listdir(scratch) and execute("pgrep", "-f", scratch, check=False).returncode == 1
+        Path(scratch, "@lock").touch()
+        assert "is a broker's directory" in execute(*command, check=False).stderr
+
+
+def check_verdicts():
+    """Stages each limit on two CPUs. The broker has the first, unless a case says otherwise."""
+    first, second = sorted(os.sched_getaffinity(0))[:2]
+    wrong = []
+
+    def expect(resource, address, options):
+        limit = loadgen(resource, f"run throughput --duration 4s --cores {second} {options}", address)["limit"]
+        print(f"    {limit['resource']}: {limit['evidence']}", flush=True)
+        wrong.extend([resource] if limit["resource"] != resource else [])
+
+    # The broker decompresses every batch, which costs loadgen less than it costs the broker.
+    costly = "-s subscriptionsPerTopic=0 -s payload=zeros -s compression=lz4 --topic-config compression.type=gzip"
+    with tuned_broker(f"--cores {first}") as address:
+        expect("in_flight", address, "-s producersPerTopic=1 -s maxInFlight=1 -s batchSize=4KiB")
+        expect("all_cores", address, costly)
+        with process(["taskset", "-c", str(second), "sh", "-c", "while :; do :; done"]):
+            expect("loadgen", address, "-s payload=text -s compression=gzip")
+    with tuned_broker(f"--cores {first},{first},{first},{second}") as address:
+        expect("one_core", address, f"{costly} -s partitionsPerTopic=1 -s producersPerTopic=1")
+    if disk := os.environ.get("SLOW_DISK"):
+        with tuned_broker(f"--cores {first}", disk) as address:
+            expect("disk", address, "")
+    assert not wrong, f"wrong verdicts: {wrong}"
 
 
 def check_p50():
@@ -219,11 +296,12 @@ def check_p50():
 
 def main():
     checks = {"workloads": check_workloads, "security": check_security, "failover": check_failover,
-              "pages": check_pages, "p50": check_p50}
+              "pages": check_pages, "tuning": check_tuning, "measure": check_measure, "verdicts": check_verdicts,
+              "p50": check_p50}
     parser = argparse.ArgumentParser(prog="loadgen.sh", description="The top of loadgen.sh describes the checks.")
     parser.add_argument("--kafka", action="store_true")
     parser.add_argument("--keep", metavar="DIR")
-    parser.add_argument("checks", nargs="*", default=[name for name in checks if name != "p50"])
+    parser.add_argument("checks", nargs="*", default=[name for name in checks if name not in ("p50", "verdicts")])
     options = parser.parse_args()
     if not set(options.checks) <= set(checks):
         parser.error(f"choose from {', '.join(checks)}")

@@ -4,12 +4,16 @@
 #   security   TLS with each SASL mechanism, a wrong password, and client certificates (always against Corelog)
 #   failover   plain and transactional runs survive the kill of a leader and show the gap (always against Corelog)
 #   pages      the pages of a run, a sweep and a comparison open in Chromium, offline and without console messages
+#   tuning     a run uses all of 16 shards, a comparison names the pinning, and a missing permission gives a note
+#   measure    `corelog tune --measure` gives flags and a page, and leaves nothing behind after Ctrl-C
+#   verdicts   loadgen names each staged limit. Needs a quiet machine and release builds
 #   p50        loadgen's p50 is within 1 ms or 25 % of kafka-producer-perf-test's. Needs a quiet machine
-# The default is every check except p50. Those checks do not depend on the machine's speed.
+# The default is every check except verdicts and p50. Those checks do not depend on the machine's speed.
 #   --kafka          use Apache Kafka instead of Corelog
 #   --keep DIR       keep the results, pages and screenshots in DIR
 #   BROKER, LOADGEN  binaries (builds and uses the release build)
 #   KAFKA_LIBS       directory of Kafka's jars (downloaded with Maven)
+#   SLOW_DISK        a directory on a throttled disk, which adds the disk to the staged limits
 #   PORT             first of 100 ports (32100)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)

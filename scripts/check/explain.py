@@ -1,0 +1,183 @@
+"""Runs `corelog explain` in healthy situations, with librdkafka clients. explain.sh sets the environment.
+
+The situations of the clients run at the same time, each with a topic and a group of its name. They continue while the
+operator moves replicas and restarts the nodes. At the end, a real fault shows that the check can fail.
+"""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from brokers import TIMEOUT_S, Broker, exit_on_sigterm, free_port, wait_until
+from confluent_kafka import Consumer, Producer, TopicPartition
+
+BROKER = os.environ["BROKER"]
+NODES = (1, 2, 3)
+ADDRESSES = {node: f"127.0.0.1:{free_port()}" for node in NODES}
+BOOTSTRAP = ",".join(ADDRESSES.values())
+CLIENT = {"bootstrap.servers": BOOTSTRAP, "log_level": 0}
+DESTRUCTIVE = re.compile(r"corelog (group (seek|delete)|txn abort|node decommission|topic (delete|trim)|.*--unclean)")
+# A stopped node reduces the redundancy, which explain must report, because no other node may stop until it is back.
+OF_STOPPED_NODE = {"node_down", "node_fenced", "node_catching_up"}
+# explain takes records for old after 12 seconds.
+AGE_S = 15
+finished = threading.Event()
+
+
+def corelog(words, statuses=(0,)):
+    done = subprocess.run([BROKER, *words.split(), "-b", BOOTSTRAP], capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert done.returncode in statuses, f"corelog {words}: {done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def objections(subject, allowed=()):
+    """Returns the faults and the destructive commands in the explanation of `subject`, and the causes of all findings."""
+    findings = json.loads(corelog(f"explain {subject} --json", (0, 3)))["findings"]
+    is_fault = lambda it: it["severity"] != "notice" and it["cause"] not in allowed
+    return [it for it in findings if is_fault(it) or DESTRUCTIVE.search(json.dumps(it))], {it["cause"] for it in findings}
+
+
+def expect_no_fault(situation, subject="", allowed=()):
+    found, causes = objections(subject, allowed)
+    assert not found, f"{situation}: {json.dumps(found, indent=2)}"
+    print(f"{situation}: {', '.join(sorted(causes)) or 'no finding'}", flush=True)
+    return causes
+
+
+def fill(topic, records, size=100):
+    producer = Producer({**CLIENT, "queue.buffering.max.messages": records})
+    for index in range(records):
+        producer.produce(topic, os.urandom(size), partition=index % 6)
+    assert producer.flush(TIMEOUT_S) == 0
+
+
+def trickle(topic):
+    producer = Producer({**CLIENT, "enable.idempotence": True, "sticky.partitioning.linger.ms": 0})
+    while not finished.wait(0.1):
+        producer.produce(topic, b"record")
+        producer.poll(0)
+
+
+def consume(topic, pause_s=0.0, is_member=True, until=finished, **settings):
+    """Reads `topic` in the group of that name, and works on each record for `pause_s`."""
+    settings = {name.replace("_", "."): value for name, value in settings.items()}
+    with contextlib.closing(Consumer({**CLIENT, "group.id": topic, "auto.offset.reset": "earliest", **settings})) as it:
+        if is_member:
+            it.subscribe([topic])
+        else:
+            it.assign([TopicPartition(topic, partition) for partition in range(6)])
+        while not until.is_set():
+            if it.poll(0.2):
+                time.sleep(pause_s)
+
+
+def rejoin(topic):
+    """Joins the group and leaves it again, so that it is often rebalancing."""
+    while not finished.is_set():
+        left = threading.Event()
+        threading.Timer(4, left.set).start()
+        consume(topic, until=left)
+
+
+def transact(topic, stays_open):
+    producer = Producer({**CLIENT, "transactional.id": topic, "transaction.timeout.ms": 900_000})
+    producer.init_transactions(TIMEOUT_S)
+    for is_last in (False, True):
+        producer.begin_transaction()
+        producer.produce(topic, b"record", partition=0)
+        producer.flush(TIMEOUT_S)
+        if not (is_last and stays_open):
+            producer.commit_transaction(TIMEOUT_S)
+    finished.wait()
+
+
+RARELY = {"auto_commit_interval_ms": 300_000}
+# The description, the records that wait at the start, and the clients of each situation.
+SITUATIONS = {
+    "backlog": ("a backlog, read one partition at a time", 120_000, [lambda it: consume(it, 0.004)]),
+    "rare": ("a slow consumer that commits rarely", 600, [trickle, lambda it: consume(it, 0.05, **RARELY)]),
+    "rebalance": ("a member that joins and leaves", 0, [trickle, consume, rejoin]),
+    "modern": ("a backlog with the consumer protocol", 120_000, [lambda it: consume(it, 0.004, group_protocol="consumer")]),
+    "idle-txn": ("an idle transactional topic", 0, [lambda it: transact(it, False), consume]),
+    "open-txn": ("a producer that commits rarely", 0, [lambda it: transact(it, True), consume]),
+    "assigned": ("a consumer that assigns its partitions", 0, [trickle, lambda it: consume(it, is_member=False, **RARELY)]),
+    "stopped": ("an application that is being redeployed", 600, []),
+    "latest": ("a new group at the end of an old topic", 600, [lambda it: consume(it, auto_offset_reset="latest")]),
+}
+
+
+def start_nodes(directory, stack):
+    peers = {node: f"127.0.0.1:{free_port()}" for node in NODES}
+    controllers = ",".join(f"{node}@{address}" for node, address in peers.items())
+    nodes = {}
+    for node in NODES:
+        flags = f"--node-id {node} --listen {ADDRESSES[node]} --cluster-listen {peers[node]} --controllers {controllers}"
+        flags += " --http off --shards 1 --memory 256MiB --journal 32MiB"
+        command = [BROKER, "--data-dir", directory / str(node), *flags.split()]
+        nodes[node] = stack.enter_context(Broker(command, directory / f"{node}.log"))
+    corelog("cluster health --wait 2m")
+    return nodes
+
+
+def check_clients(pool):
+    clients = []
+    for name, (_, records, functions) in SITUATIONS.items():
+        corelog(f"topic create {name} --partitions 6 --replicas 3")
+        if records:
+            fill(name, records)
+        if name != "latest":
+            corelog(f"group seek {name} --topic {name} --to earliest --yes")
+        clients += [pool.submit(function, name) for function in functions]
+    time.sleep(AGE_S)
+    for _ in range(2):
+        list(pool.map(lambda name: expect_no_fault(SITUATIONS[name][0], f"group {name}"), SITUATIONS))
+    expect_no_fault("all of these together")
+    return clients
+
+
+def check_move():
+    corelog("topic create moved --partitions 6 --replicas 1")
+    fill("moved", 600, 32 << 10)
+    corelog("topic alter moved --replicas 2 --throttle 100KiB/s --yes --detach")
+    for subject in ("", "topic moved"):
+        assert "move_throttled" in expect_no_fault("a throttled move", subject)
+    operation = json.loads(corelog("cluster moves --json"))["operations"][0]["id"]
+    corelog(f"cluster moves {operation} --throttle 100MiB/s --wait")
+    corelog("topic delete moved --yes")
+
+
+def check_rolling_restart(nodes):
+    for node, broker in nodes.items():
+        corelog(f"node ok-to-stop {node} --wait 2m")
+        broker.stop()
+        expect_no_fault(f"a rolling restart, while node {node} is stopped", allowed=OF_STOPPED_NODE)
+        broker.start().wait_until_started()
+        corelog("cluster health --wait 2m")
+        expect_no_fault(f"a rolling restart, after node {node}")
+
+
+def main():
+    exit_on_sigterm()
+    with contextlib.ExitStack() as stack:
+        nodes = start_nodes(Path(stack.enter_context(tempfile.TemporaryDirectory())), stack)
+        pool = stack.enter_context(ThreadPoolExecutor(64))
+        stack.callback(finished.set)
+        clients = check_clients(pool)
+        check_move()
+        check_rolling_restart(nodes)
+        wait_until("the report of an abandoned group", lambda: objections("group stopped --stuck-after 1s")[0])
+        finished.set()
+        for client in clients:
+            client.result()
+    print("explain: passed")
+
+
+if __name__ == "__main__":
+    main()

@@ -80,7 +80,8 @@ def verified_result(name, status, output):
     for run in [step["run"] for step in result.get("steps", [])] or [result]:
         assert run["failures"]["count"] == int(run["overloaded"]), output
         expected = run["records_with_warmup"] * run["settings"]["subscriptionsPerTopic"]
-        assert run["consumed"]["records_with_warmup"] == expected > 0, output
+        assert run["records_with_warmup"] > 0, output
+        assert not expected or run["consumed"]["records_with_warmup"] == expected, output
     print(f"  {name}: {'ok' if result['ok'] else 'verified, but too slow for its rate'}", flush=True)
     return result
 
@@ -264,8 +265,8 @@ def check_verdicts():
         expect("all_cores", address, costly)
         with process(["taskset", "-c", str(second), "sh", "-c", "while :; do :; done"]):
             expect("loadgen", address, "-s payload=text -s compression=gzip")
-    with tuned_broker(f"--cores {first},{first},{first},{second}") as address:
-        expect("one_core", address, f"{costly} -s partitionsPerTopic=1 -s producersPerTopic=1")
+    with tuned_broker(f"--cores {first},{second}") as address:
+        expect("one_core", address, f"{costly} -s partitionsPerTopic=1 -s producersPerTopic=1 -s batchSize=512KiB")
     if disk := os.environ.get("SLOW_DISK"):
         with tuned_broker(f"--cores {first}", disk) as address:
             expect("disk", address, "")

@@ -222,7 +222,7 @@ def create_topic(ui):
     ui.finish("Create")
     ui.expect_title("orders")
     expect(ui.column("Partitions", "State")).to_have_text(["Healthy"] * 3)
-    expect(ui.stat("Replicas")).to_have_text("3")
+    expect(ui.page.get_by_text("3 replicas each, on 3 nodes")).to_be_visible()
     expect(ui.rows("Settings").filter(has_text="retention.ms")).to_contain_text("259200000")
 
     ui.go_to("Topics")

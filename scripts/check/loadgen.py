@@ -228,7 +228,7 @@ def check_tuning():
     assert "no ratio for one: the sweep ended before saturation" in output and "×" not in output, output
     with tuned_broker("--set authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer "
                       f"--set allow.everyone.if.no.acl.found=true --cores {first}") as address:
-        execute(BROKER, *f"acl allow --user other --cluster --operation describe -b {address}".split())
+        execute(BROKER, *f"acl set --user other --cluster --operation describe -b {address}".split())
         denied = loadgen("denied", f"run {BRIEF}", address)
         assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0], denied["warnings"]
 
@@ -236,6 +236,8 @@ def check_tuning():
 def check_measure():
     with tempfile.TemporaryDirectory() as scratch:
         command = [BROKER, "tune", "--measure", "--scratch", scratch, "--rounds", "2", "--duration", "1s"]
+        # A shell starts a background job with SIGINT ignored, and children inherit that unless this process handles it.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         two_cpus = {"preexec_fn": lambda: os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])}
         output = execute(*command, **two_cpus).stdout
         assert "Best flags" in output and "imited by" in Path("corelog-tune.html").read_text(), output

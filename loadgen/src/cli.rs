@@ -129,7 +129,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub(crate) warmup: Option<f64>,
     /// Start at this time, together with other processes; see `loadgen merge`. In UTC, such as 2027-01-31T12:00:00Z, or
-    /// in seconds since the Unix epoch
+    /// in seconds since the Unix epoch. At most eight minutes from now
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(crate) start_at: Option<u64>,
     /// Stop after this volume of record values, before replication [default: with autoSize, a quarter of the
@@ -230,7 +230,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_seconds)]
     pub(crate) warmup: f64,
     /// Start at this time, together with other processes; see `loadgen merge`. In UTC, such as 2027-01-31T12:00:00Z, or
-    /// in seconds since the Unix epoch
+    /// in seconds since the Unix epoch. At most eight minutes from now
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     #[serde(skip)]
     pub(crate) start_at: Option<u64>,

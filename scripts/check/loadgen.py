@@ -239,6 +239,7 @@ def check_measure():
         # A shell starts a background job with SIGINT ignored, and children inherit that unless this process handles it.
         signal.signal(signal.SIGINT, signal.default_int_handler)
         two_cpus = {"preexec_fn": lambda: os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])}
+        os.environ["PATH"] = f"{Path(LOADGEN).parent}:{os.environ['PATH']}"
         output = execute(*command, **two_cpus).stdout
         assert "Best flags" in output and "imited by" in Path("corelog-tune.html").read_text(), output
         with process(command, stderr=subprocess.PIPE, **two_cpus) as tune:

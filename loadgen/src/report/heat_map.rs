@@ -73,8 +73,8 @@ impl HeatMap {
         let all = series(load);
         let columns = all.iter().map(|(_, _, cells)| cells.len()).max().unwrap_or(0);
         let end = |column: usize| (column as f64 + 1.0, format!("{} s", number((column + 1) as f64 * load.column_s)));
-        let caption = "The share of the time in which a core ran, or a disk had a durable write in flight. The means on \
-            the right omit the warm-up.";
+        let caption = "The share of the time in which a core ran, or a disk had a durable write in flight. A disk at 100% \
+            may still have bandwidth left. The means on the right omit the warm-up.";
         HeatMap::new(title, caption, all, (0..columns).map(end).collect())
     }
 
@@ -100,9 +100,11 @@ impl HeatMap {
         let height = (PREFERRED_HEIGHT / all.len() as f64).clamp(MIN_ROW_HEIGHT, MAX_ROW_HEIGHT).floor();
         let left = |column: f64| ((LABEL_WIDTH + column * width) * 10.0).round() / 10.0;
         let rows_per_label = (LINE_HEIGHT / height).ceil() as usize;
+        let last = all.len().saturating_sub(1);
         let size = (WIDTH, height * all.len() as f64 + AXIS_HEIGHT);
         let row = |(index, (name, mean, cells)): (usize, Series)| {
-            let is_labelled = index.is_multiple_of(rows_per_label);
+            // The last row, which is a disk, always has a label.
+            let is_labelled = (last - index).is_multiple_of(rows_per_label);
             let cell = |(column, busy): (usize, Option<u8>)| Some((left(column as f64), color(busy?), busy?));
             HeatRow {
                 label: if is_labelled {

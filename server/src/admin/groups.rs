@@ -138,7 +138,7 @@ pub(crate) struct GroupPartition {
     pub stable_end: Option<i64>,
     /// The time since the first unconsumed record was appended; 0 if there is none.
     pub age_ms: Option<u64>,
-    /// The time since the group last committed here or changed its members.
+    /// The time since the group last changed this offset or its members.
     pub idle_ms: Option<u64>,
     /// True if the error of `age_ms` may exceed both two seconds and 5 %.
     pub is_age_estimate: bool,

@@ -18,6 +18,7 @@ use super::clock::{now, sleep};
 use super::connection::random_bytes;
 use super::error::{AdminError, AdminResult, check_resource};
 use super::reader::{Polled, ReadOptions, RecordReader};
+use super::records::Record;
 
 /// The time that the member has to give up a partition, as with Kafka's `max.poll.interval.ms`.
 const REBALANCE_TIMEOUT_MS: i32 = 300_000;
@@ -39,6 +40,9 @@ pub(crate) struct GroupReader<'a> {
     reader: RecordReader<'a>,
     /// The next offset to process in each assigned partition, and the offset that the group is known to have there.
     positions: BTreeMap<i32, (i64, Option<i64>)>,
+    /// The records of assigned partitions that were fetched, but not processed. The next poll returns them again.
+    unprocessed: Vec<Record>,
+    was_fenced: bool,
 }
 
 impl<'a> GroupReader<'a> {
@@ -57,6 +61,8 @@ impl<'a> GroupReader<'a> {
             next_heartbeat: now(),
             reader: RecordReader::unassigned(admin, admin.topic(topic)?, options)?,
             positions: BTreeMap::new(),
+            unprocessed: Vec::new(),
+            was_fenced: false,
         })
     }
 
@@ -64,7 +70,8 @@ impl<'a> GroupReader<'a> {
         Target::Coordinator(CoordinatorType::Group, self.group)
     }
 
-    /// Follows the assignment, and fetches once. The caller must [commit](GroupReader::commit) before the next poll.
+    /// Follows the assignment, and returns the unprocessed records, or else fetches once. The caller must
+    /// [commit](GroupReader::commit) before the next poll, and must poll within the group's session timeout.
     pub(crate) fn poll(&mut self, max_bytes: usize) -> AdminResult<Polled> {
         if now() >= self.next_heartbeat {
             let result = self.heartbeat();
@@ -74,17 +81,26 @@ impl<'a> GroupReader<'a> {
             sleep(IDLE_PAUSE);
             return Ok(Polled::default());
         }
+        if !self.unprocessed.is_empty() {
+            return Ok(Polled { records: std::mem::take(&mut self.unprocessed), ..Polled::default() });
+        }
         self.reader.poll(max_bytes)
     }
 
-    /// Commits the last poll, up to the first of the `unprocessed` offsets in each partition.
-    pub(crate) fn commit(&mut self, unprocessed: impl Iterator<Item = (i32, i64)>) -> AdminResult<()> {
+    /// Returns true if the coordinator has removed this member since the last call.
+    pub(crate) fn take_was_fenced(&mut self) -> bool {
+        std::mem::take(&mut self.was_fenced)
+    }
+
+    /// Commits the last poll, up to the first of the `unprocessed` records in each partition.
+    pub(crate) fn commit(&mut self, unprocessed: Vec<Record>) -> AdminResult<()> {
         for (partition, offsets) in self.reader.remaining() {
             self.positions.entry(partition).and_modify(|(next, _)| *next = offsets.start);
         }
-        for (partition, offset) in unprocessed {
+        for (partition, offset) in unprocessed.iter().filter_map(|record| record.partition.zip(record.offset)) {
             self.positions.entry(partition).and_modify(|(next, _)| *next = offset.min(*next));
         }
+        self.unprocessed = unprocessed;
         let result = match self.send_commit() {
             // The epoch has risen since the last heartbeat, which this one learns. It keeps the assignment.
             Err(error) if error.code == Some(ErrorCode::StaleMemberEpoch) => {
@@ -129,6 +145,7 @@ impl<'a> GroupReader<'a> {
             return result;
         }
         self.epoch = JOIN_EPOCH;
+        self.was_fenced = true;
         self.assign(&BTreeSet::new())
     }
 
@@ -169,6 +186,7 @@ impl<'a> GroupReader<'a> {
         self.positions
             .extract_if(.., |partition, _| !partitions.contains(partition))
             .for_each(|(it, _)| self.reader.stop(it));
+        self.unprocessed.retain(|record| record.partition.is_some_and(|it| partitions.contains(&it)));
         self.next_heartbeat = now();
         let added = Vec::from_iter(partitions.iter().copied().filter(|it| !self.positions.contains_key(it)));
         if added.is_empty() {

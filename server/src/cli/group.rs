@@ -222,7 +222,7 @@ fn render_partitions(group: &GroupDescription) -> String {
     let deleted: i64 = group.partitions.iter().filter_map(|it| Some((it.start? - it.lag_from?).max(0))).sum();
     let note = match deleted {
         0 => String::new(),
-        _ => format!("\nThe lag includes {} that the broker has deleted unread.", count(deleted, "record")),
+        _ => format!("\nThe lag includes {} that the broker has already deleted.", count(deleted, "offset")),
     };
     format!("\n{}{note}", table(head, rows))
 }

@@ -81,6 +81,17 @@ impl Interrupt {
         unsafe { libc::poll(&raw mut input, 1, POLL_INTERVAL.as_millis() as libc::c_int) > 0 }
     }
 
+    /// Waits briefly, and returns true if standard output takes `PIPE_BUF` bytes without blocking.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::BrokenPipe`] if the output is a pipe without a reader.
+    pub(super) fn accepts_output(self) -> io::Result<bool> {
+        let mut output = libc::pollfd { fd: libc::STDOUT_FILENO, events: libc::POLLOUT, revents: 0 };
+        // SAFETY: the call gets one valid entry.
+        let is_ready = unsafe { libc::poll(&raw mut output, 1, POLL_INTERVAL.as_millis() as libc::c_int) > 0 };
+        if output.revents & libc::POLLERR == 0 { Ok(is_ready) } else { Err(io::ErrorKind::BrokenPipe.into()) }
+    }
+
     /// Makes a child process die with this one, and keeps the terminal's Ctrl-C from it.
     pub(super) fn bind_child(self, command: &mut Command) {
         let set = signal_set();

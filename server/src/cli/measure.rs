@@ -75,7 +75,7 @@ struct Measured<'c> {
 
 impl Measured<'_> {
     fn median(&self) -> &Run {
-        &self.runs[self.runs.len() / 2]
+        &self.runs[(self.runs.len() - 1) / 2]
     }
 
     fn max_mb_per_s(&self) -> f64 {
@@ -274,6 +274,7 @@ pub(super) fn run(args: &MeasureArgs, host: &Host, settings: &Settings) -> Outco
         Cpus(&candidates.load_cpus),
         bench.scratch.0.display()
     ));
+    note("The brokers use default settings; flags such as --memory and --journal do not apply to them.");
     if host.runs_broker() {
         note("Warning: a broker is running on this machine. It and this measurement will slow each other.");
     }
@@ -335,8 +336,12 @@ fn report(all: &mut [Measured<'_>]) -> String {
         lines.push(format!("The broker's cores were not the limit of the best plan. {}", limit.next));
     }
     lines.extend(caveats.iter().map(|caveat| format!("Warning: {caveat}.")));
-    lines.push(format!("\nBest flags, as measured:\n  {}", best.candidate.measured.flags()));
-    lines.push(format!("The same plan with the CPUs of loadgen:\n  {}", best.candidate.whole.flags()));
+    if tied.len() == all.len() - 1 {
+        lines.push("\nBest flags: none. Leave out --cores and --metadata-cores.".to_owned());
+    } else {
+        lines.push(format!("\nBest flags, as measured:\n  {}", best.candidate.measured.flags()));
+        lines.push(format!("The same rule for the whole machine, not measured:\n  {}", best.candidate.whole.flags()));
+    }
     lines.join("\n")
 }
 
@@ -367,6 +372,7 @@ mod tests {
         assert!(clear.contains("as measured:\n  --cores 1-2 --metadata-cores 0\n"), "{clear}");
         let close = outcome([[90.0, 100.0, 111.0], [110.0, 120.0, 121.0], slow]);
         assert!(close.contains("its lead over \"all CPUs\" is within the noise"), "{close}");
-        assert!(outcome([[52.1, 52.2, 52.3], slow, slow]).contains("The differences are within the noise"));
+        let tied = outcome([[52.1, 52.2, 52.3], slow, slow]);
+        assert!(tied.contains("The differences are within the noise") && tied.contains("Best flags: none"), "{tied}");
     }
 }

@@ -1,6 +1,7 @@
 //! `corelog topic produce` and `corelog topic consume`.
 
-use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
@@ -14,6 +15,7 @@ use super::interrupt::Interrupt;
 use super::outcome::{Failure, Outcome, SUCCESS, health};
 use super::output::{self, count, note};
 use super::template::{Part, Template};
+use crate::admin::clock::now;
 use crate::admin::member::GroupReader;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{Polled, ReadOptions, RecordReader};
@@ -27,6 +29,12 @@ const INPUT_BYTES: usize = 4 << 20;
 const MAX_LINE_BYTES: u64 = 256 << 20;
 /// The memory for the records of one poll.
 const POLL_BYTES: usize = 32 << 20;
+/// The output that is collected for one write.
+const WRITE_BYTES: usize = 64 << 10;
+/// The same for a member of a group, which must not block. With its last record, such a write usually fits `PIPE_BUF`.
+const MEMBER_WRITE_BYTES: usize = 2 << 10;
+/// The time for which a member prints before it commits and sends a heartbeat.
+const MEMBER_PRINT_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -265,21 +273,24 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         is_terminal: io::stdout().is_terminal(),
         left: args.max_records.unwrap_or(usize::MAX),
         is_complete: true,
-        out: BufWriter::new(io::stdout().lock()),
+        out: Vec::new(),
     };
     if let Some(group) = &args.group {
         let interrupt = Interrupt::catch();
         let mut member = GroupReader::new(&admin, group, &args.topic, options)?;
         while printer.left > 0 && !interrupt.is_requested() {
             // After a closed pipe, it is unknown which records have arrived, so none of them is committed.
-            let Some(rest) = printer.print_all(member.poll(POLL_BYTES)?)? else { return SUCCESS };
-            member.commit(rest.iter().filter_map(|record| record.partition.zip(record.offset)))?;
+            let Some(rest) = printer.print_all(member.poll(POLL_BYTES)?, Some(interrupt))? else { return SUCCESS };
+            member.commit(rest)?;
+            if member.take_was_fenced() {
+                note(&format!("corelog: group {group} removed this member, which joins again. Records may repeat."));
+            }
         }
         return health(printer.is_complete);
     }
     let mut reader = RecordReader::new(&admin, &args.topic, options)?;
     while printer.left > 0 && !reader.is_finished() {
-        if printer.print_all(reader.poll(POLL_BYTES)?)?.is_none() {
+        if printer.print_all(reader.poll(POLL_BYTES)?, None)?.is_none() {
             return SUCCESS;
         }
     }
@@ -294,7 +305,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     health(printer.is_complete && withheld.is_empty())
 }
 
-struct Printer<'t, W> {
+struct Printer<'t> {
     topic: &'t str,
     /// `None` prints JSON.
     template: Option<Template>,
@@ -304,23 +315,51 @@ struct Printer<'t, W> {
     left: usize,
     /// False once offsets were deleted before they could be read.
     is_complete: bool,
-    out: W,
+    /// The output for the next write.
+    out: Vec<u8>,
 }
 
-impl<W: Write> Printer<'_, W> {
-    /// Prints and flushes a poll. Returns the records beyond `--max-records`, or `None` if the output has been closed.
-    fn print_all(&mut self, Polled { mut records, deleted, .. }: Polled) -> Result<Option<Vec<Record>>, Failure> {
+impl Printer<'_> {
+    /// Prints a poll. Returns the records that were not printed, or `None` if the output has been closed.
+    ///
+    /// A `member` of a group stops after [`MEMBER_PRINT_TIME`], however slowly the output is read.
+    fn print_all(&mut self, polled: Polled, member: Option<Interrupt>) -> Result<Option<Vec<Record>>, Failure> {
+        let Polled { mut records, deleted, .. } = polled;
         self.is_complete &= deleted.is_empty();
         for (partition, offsets) in deleted {
             let (first, last) = (offsets.start, offsets.end - 1);
             note(&format!("corelog: offsets {first} to {last} of {partition} were deleted before they could be read."));
         }
-        let rest = records.split_off(self.left.min(records.len()));
-        self.left -= records.len();
-        match records.iter().try_for_each(|record| self.print(record)).and_then(|()| self.out.flush()) {
-            Ok(()) => Ok(Some(rest)),
+        match self.write(&records[..self.left.min(records.len())], member) {
+            Ok(printed) => {
+                self.left -= printed;
+                records.drain(..printed);
+                Ok(Some(records))
+            }
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(None),
             Err(error) => Err(format!("Cannot write the records: {error}").into()),
+        }
+    }
+
+    /// Returns the number of `records` that have been written.
+    fn write(&mut self, records: &[Record], member: Option<Interrupt>) -> io::Result<usize> {
+        let deadline = now() + MEMBER_PRINT_TIME;
+        let write_bytes = if member.is_some() { MEMBER_WRITE_BYTES } else { WRITE_BYTES };
+        let mut stdout = io::stdout().lock();
+        let mut printed = 0;
+        loop {
+            if member.map_or(Ok(true), Interrupt::accepts_output)? {
+                self.out.clear();
+                while printed < records.len() && self.out.len() < write_bytes {
+                    self.print(&records[printed])?;
+                    printed += 1;
+                }
+                stdout.write_all(&self.out)?;
+                stdout.flush()?;
+            }
+            if printed == records.len() || member.is_some() && now() >= deadline {
+                return Ok(printed);
+            }
         }
     }
 

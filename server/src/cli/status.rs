@@ -5,6 +5,7 @@ use super::explain::verdict;
 use super::operations::progress_text;
 use super::outcome::{Outcome, health};
 use super::output::{note, or_dash, table};
+use crate::admin::ErrorKind;
 use crate::admin::status::{ClusterStatus, NodeStatus, ReassignmentProgress, UnhealthyPartition};
 
 /// Maximum number of unhealthy partitions listed in the table.
@@ -24,6 +25,9 @@ fn render(status: &ClusterStatus) -> String {
     let controller = match (status.controller, status.controller_epoch, status.metadata_offset) {
         (Some(id), Some(epoch), Some(offset)) => {
             format!("controller {id} in epoch {epoch}, metadata at offset {offset}")
+        }
+        _ if status.controller_error.as_ref().is_some_and(|error| error.kind == ErrorKind::Denied) => {
+            "the controller is hidden, because it needs Describe on the cluster".to_owned()
         }
         _ => "no controller is reachable".to_owned(),
     };

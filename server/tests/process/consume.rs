@@ -39,6 +39,24 @@ fn a_group_continues_exactly_after_the_printed_records() {
 }
 
 #[test]
+fn a_member_with_a_blocked_output_commits_what_it_has_printed() {
+    let folder = Folder::new("consume-blocked");
+    let (_broker, cli) = start(&folder, 1);
+    produce(&cli, 0..100_000);
+    let mut member = cli.command("topic consume t -g g").stdout(Stdio::piped()).spawn().expect("the process runs");
+    let committed = || {
+        let group: serde_json::Value = serde_json::from_str(&cli.run("group describe g --json").stdout).ok()?;
+        group["partitions"][0]["committed"].as_u64().filter(|offset| *offset > 0)
+    };
+    await_some("a commit", committed);
+    signal(&member, "-TERM");
+    assert!(member.wait().expect("the process ends").success());
+    let printed = std::io::read_to_string(member.stdout.take().expect("a pipe")).expect("the output is text");
+    let committed = committed().expect("an offset") as u32;
+    assert!(committed < 100_000 && sorted(&printed).into_iter().eq(0..committed), "{committed}");
+}
+
+#[test]
 #[expect(clippy::disallowed_methods, reason = "the members print to files")]
 fn members_share_the_partitions_and_leave_at_ctrl_c() {
     let folder = Folder::new("consume-members");

@@ -76,6 +76,8 @@ pub(crate) fn record_bytes(group: &str, topic: &str, metadata_len: usize) -> usi
 struct StoredOffset {
     committed: CommittedOffset,
     sequence: u64,
+    /// The time of the first of the consecutive commits of this offset, as far as the replayed log shows them.
+    moved_at_ms: i64,
 }
 
 impl StoredOffset {
@@ -173,7 +175,7 @@ impl Offsets {
         producer: Option<Producer>,
     ) {
         self.sequence += 1;
-        let stored = StoredOffset { committed, sequence: self.sequence };
+        let stored = StoredOffset { moved_at_ms: committed.commit_timestamp, committed, sequence: self.sequence };
         let Some(Producer { id, .. }) = producer else { return self.store(group, topic, partition, stored) };
         if let Some(before) = self.pending.insert(group, topic, (partition, id), stored) {
             self.by_producer.remove(&(id, before.sequence));
@@ -182,7 +184,11 @@ impl Offsets {
         self.by_producer.insert((id, self.sequence), (group, topic, partition));
     }
 
-    fn store(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
+    fn store(&mut self, group: &str, topic: &str, partition: i32, mut stored: StoredOffset) {
+        let before = self.committed.partitions(group, topic).and_then(|partitions| partitions.get(&partition));
+        if let Some(before) = before.filter(|before| before.committed.offset == stored.committed.offset) {
+            stored.moved_at_ms = before.moved_at_ms;
+        }
         self.bytes += record_bytes(group, topic, stored.metadata_len());
         if let Some(before) = self.committed.insert(group, topic, partition, stored) {
             self.bytes -= record_bytes(group, topic, before.metadata_len());
@@ -190,6 +196,12 @@ impl Offsets {
         }
         let (group, topic) = self.committed.names(group, topic).expect("the offset was just inserted");
         self.by_topic.entry(topic).or_default().insert(group);
+    }
+
+    /// Returns when the committed offset last changed, in milliseconds since the Unix epoch. Consumers also commit an
+    /// unchanged offset.
+    pub(crate) fn moved_at_ms(&self, group: &str, topic: &str, partition: i32) -> Option<i64> {
+        Some(self.committed.partitions(group, topic)?.get(&partition)?.moved_at_ms)
     }
 
     /// Returns the estimated total record size of the committed offsets, in bytes.

@@ -61,7 +61,7 @@ pub struct GroupPartitionLag {
     pub partition: i32,
     /// The committed offset, or the start offset of a share group.
     pub committed: Option<i64>,
-    /// The time since the group last committed here or changed its members. `None` if that is unknown.
+    /// The time since the group last changed this offset or its members. `None` if that is unknown.
     pub idle_ms: Option<u64>,
     /// The backlog, or the Kafka error code that tells why it is unknown.
     pub backlog: Result<Backlog, i16>,

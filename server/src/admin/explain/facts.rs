@@ -1,6 +1,6 @@
 //! The input of a diagnosis. `None` or an empty collection means that a fact is unknown or was not needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use corelog_broker::stats::report::StorageFaults;
@@ -41,6 +41,9 @@ pub(in crate::admin) struct Facts {
     /// The number of partitions of `__consumer_offsets`.
     pub group_partitions: usize,
     pub groups: Vec<GroupFacts>,
+    /// Positions of groups that only transaction markers and aborted records separate from the last stable offset.
+    /// Many clients never commit past those.
+    pub stable_positions: BTreeSet<(TopicPartition, i64)>,
     /// The running operations.
     pub operations: Vec<OperationStatus>,
     pub balance: Option<BalanceReport>,

@@ -4,6 +4,7 @@
 //! that could only time out are not sent, such as those to a node that is down or to a missing controller.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use corelog_broker::stats::report::NodeStatsRequest;
@@ -22,12 +23,20 @@ use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::configs::{ConfigResource, Configs};
 use crate::admin::error::{AdminError, AdminResult, ErrorKind, did_you_mean};
 use crate::admin::metadata::{TopicInfo, TopicPartition};
+use crate::admin::offsets::Position;
 use crate::admin::quorum::Quorum;
+use crate::admin::reader::{ReadOptions, RecordReader};
+use crate::admin::records::RecordFilter;
 use crate::admin::routing::in_parallel;
 use crate::admin::units::count;
 
 /// The time between two readings of the replicas' sizes, unless a group is observed for longer.
 const REPLICA_OBSERVATION: Duration = Duration::from_secs(2);
+/// The limits on the search for a record after the positions of stalled groups: the positions, the polls for each, and
+/// the bytes of a poll.
+const MAX_SEARCHED_POSITIONS: usize = 256;
+const MAX_SEARCH_POLLS: usize = 16;
+const SEARCH_POLL_BYTES: usize = 1 << 20;
 const MIN_ISR: &str = "min.insync.replicas";
 /// The topic configs that list throttled replicas, and the broker configs with the matching rates: first for leaders,
 /// then for followers.
@@ -280,6 +289,7 @@ impl<'c> Survey<'c> {
             self.read_operations();
         }
         self.observe(subject, topic.as_ref());
+        self.find_stable_positions();
         self.read_candidate_ends();
         if !matches!(subject, Subject::Node(_)) {
             self.read_transactions();
@@ -566,6 +576,45 @@ impl<'c> Survey<'c> {
             }
         }
         self.note_unknown_lag();
+    }
+
+    fn find_stable_positions(&mut self) {
+        let facts = &self.facts;
+        let positions = facts.groups.iter().flat_map(|it| it.current.iter().flat_map(|it| &it.partitions));
+        let doubtful: BTreeMap<_, _> = positions
+            .filter_map(|it| Some(((groups::id_of(it), it.lag_from?), groups::doubtful_offsets(facts, it)?)))
+            .filter(|((id, _), _)| partitions::find(facts, id).is_some_and(|it| !it.is_offline()))
+            .collect();
+        for (position, offsets) in doubtful.into_iter().take(MAX_SEARCHED_POSITIONS) {
+            match self.has_no_record(&position.0, offsets) {
+                Ok(true) => _ = self.facts.stable_positions.insert(position),
+                Ok(false) => {}
+                // The caller needs no permission to read, and every further attempt could take the whole timeout.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Returns true if a `read_committed` consumer certainly gets no record from `offsets`.
+    fn has_no_record(&self, id: &TopicPartition, offsets: Range<i64>) -> AdminResult<bool> {
+        let options = ReadOptions {
+            partitions: vec![id.partition],
+            from: Position::Offset(offsets.start),
+            until: Some(Position::Offset(offsets.end)),
+            is_read_committed: true,
+            filter: RecordFilter::default(),
+        };
+        let topic = self.existing_topic(&id.topic)?;
+        let mut reader = RecordReader::resume(self.admin, topic, options, [(id.partition, offsets)].into_iter())?;
+        for _ in 0..MAX_SEARCH_POLLS {
+            if reader.is_finished() {
+                return Ok(true);
+            }
+            if !reader.poll(SEARCH_POLL_BYTES)?.records.is_empty() {
+                break;
+            }
+        }
+        Ok(false)
     }
 
     /// Records the partitions whose lag is unknown although they are online.

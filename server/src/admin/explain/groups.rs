@@ -9,6 +9,7 @@
 //! notice, until it has had unconsumed records and no commit for [`super::facts::Thresholds::stuck_after`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use super::command::Command;
@@ -47,6 +48,13 @@ fn is_old(facts: &Facts, partition: &GroupPartition) -> bool {
 pub(super) fn needs_observation(facts: &Facts, group: &GroupDescription) -> bool {
     let is_suspect = |it: &GroupPartition| if group.members.is_empty() { has_backlog(it) } else { is_old(facts, it) };
     is_rebalancing(group) || group.partitions.iter().any(is_suspect)
+}
+
+/// Returns the stable offsets after the group's position, if a finding may depend on whether they hold records.
+pub(super) fn doubtful_offsets(facts: &Facts, partition: &GroupPartition) -> Option<Range<i64>> {
+    let offsets = partition.lag_from?.max(partition.start?)..partition.stable_end?;
+    let is_waiting = partition.stable_end < partition.end || facts.is_stuck_after(partition.idle_ms?);
+    (is_waiting && is_old(facts, partition)).then_some(offsets)
 }
 
 pub(super) fn diagnose(facts: &Facts, group: &GroupFacts) -> Vec<Finding> {
@@ -113,9 +121,11 @@ impl Group<'_> {
         for partition in &self.current.partitions {
             match self.blocker(partition) {
                 Some(cause) => blocking.push(cause),
-                None if partition.lag_from.zip(partition.start).is_some_and(|(at, start)| at < start) => {
+                // A single deleted offset may have been a transaction marker.
+                None if partition.lag_from.zip(partition.start).is_some_and(|(at, start)| at < start - 1) => {
                     deleted.push(partition)
                 }
+                None if self.has_read_all_stable(partition) => {}
                 None => waiting.extend(has_backlog(partition).then_some(partition)),
             }
         }
@@ -187,6 +197,10 @@ impl Group<'_> {
             && (partition.age_ms.is_some() || partition.lag > Some(2 * produced))
     }
 
+    fn has_read_all_stable(&self, partition: &GroupPartition) -> bool {
+        partition.lag_from.is_some_and(|at| self.facts.stable_positions.contains(&(id_of(partition), at)))
+    }
+
     /// Returns the finding about the partition that keeps the group from reading it.
     fn blocker(&self, own: &GroupPartition) -> Option<Finding> {
         let partition = partitions::find(self.facts, &id_of(own))?;
@@ -195,7 +209,8 @@ impl Group<'_> {
         }
         // The group may also read uncommitted records, but then it does not wait exactly there.
         let stable_end = partition.state.transactions.first()?.start_offset;
-        let is_waiting = own.committed.or(own.lag_from).is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
+        let is_at_end = own.committed.or(own.lag_from).is_some_and(|at| (stable_end - 1..=stable_end).contains(&at));
+        let is_waiting = is_at_end || self.has_read_all_stable(own);
         partition.transactions().into_iter().next().filter(|it| is_waiting && it.severity != Severity::Notice)
     }
 
@@ -266,13 +281,17 @@ impl Group<'_> {
     }
 
     fn no_members(&self, waiting: &[&GroupPartition]) -> Option<Finding> {
-        let (name, topics) = (self.name, BTreeSet::from_iter(waiting.iter().map(|it| &it.topic)));
+        let name = self.name;
+        let topics = join(BTreeSet::from_iter(waiting.iter().map(|it| &it.topic)));
         let lag = format!("Its lag is {}.", backlog(Some(waiting).filter(|it| !it.is_empty())?));
         let describe = Command::DescribeGroup(name.to_owned());
         let risk = retention_risk(waiting);
         let stuck_ms = self.stuck_for(self.current.partitions.iter(), waiting);
         if stuck_ms.is_none() && risk.is_none() {
-            let finding = Finding::new(Cause::NoRecentCommit, format!("Group {name} has no members at the moment."));
+            let finding = Finding::new(
+                Cause::NoRecentCommit,
+                format!("Group {name} has no members at the moment, and lags in {topics}."),
+            );
             let reasons =
                 "Its consumers may be restarting, or may assign their partitions themselves and commit rarely.";
             return Some(
@@ -282,13 +301,11 @@ impl Group<'_> {
                     .step("if they should be running, start them, and watch the lag", describe),
             );
         }
-        let finding = Finding::new(
-            Cause::NoMembers,
-            format!("Group {name} has no members, so nothing consumes {}.", join(topics)),
-        )
-        .detail(lag)
-        .details(risk)
-        .step("start its consumers, and watch the lag fall", describe);
+        let finding =
+            Finding::new(Cause::NoMembers, format!("Group {name} has no members, so nothing consumes {topics}."))
+                .detail(lag)
+                .details(risk)
+                .step("start its consumers, and watch the lag fall", describe);
         Some(match stuck_ms {
             Some(_) => finding.step(
                 "if the group is no longer used, delete it, which loses its offsets",

@@ -310,6 +310,22 @@ fn only_a_long_standstill_is_a_fault_and_offers_a_destructive_step() {
 }
 
 #[test]
+fn transaction_markers_and_aborted_records_are_no_backlog() {
+    let causes_with = |start, stable_positions: &[i64]| {
+        let mut group = kafka_group("Stable", 100, 105);
+        let partition = &mut group.partitions[0];
+        partition.lag_from = partition.committed;
+        partition.start = Some(start);
+        let groups = vec![GroupFacts { name: "billing".into(), current: Ok(group.clone()), earlier: Some(group) }];
+        let stable_positions = stable_positions.iter().map(|offset| (id(0), *offset)).collect();
+        causes(&diagnosis::diagnose(&Facts { groups, stable_positions, ..cluster(1) }, &Subject::Cluster))
+    };
+    assert_eq!(causes_with(0, &[]), [Cause::MemberStuck]);
+    assert_eq!([causes_with(0, &[100]), causes_with(101, &[100])], [[]; 2]);
+    assert_eq!(causes_with(102, &[100]), [Cause::OffsetsDeleted]);
+}
+
+#[test]
 fn every_cause_is_documented() {
     let (source, page) = (include_str!("finding.rs"), include_str!("../../../docs/troubleshooting.md"));
     let variants = source.split("enum Cause {").nth(1).unwrap().split('}').next().unwrap().split_whitespace();

@@ -14,6 +14,7 @@ use corelog_broker::http_memory::RequestMemory;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
+use super::advertised::AdvertisedAddresses;
 use crate::admin::clock::{now, sleep};
 use crate::admin::writer::IdleProducers;
 use crate::admin::{AdminClient, AdminError, ErrorKind};
@@ -31,6 +32,7 @@ pub(super) struct Access {
     pub logins: Logins,
     pub sessions: Sessions,
     pub producers: IdleProducers,
+    pub advertised: AdvertisedAddresses,
     pub is_read_only: bool,
 }
 

@@ -12,7 +12,7 @@ use super::paging::{Limit, Page, PageQuery, SearchQuery};
 use super::topics::{Config, configs_of};
 use crate::admin::configs::ConfigResource;
 use crate::admin::explain::command::Subject;
-use crate::admin::explain::facts::Thresholds;
+use crate::admin::explain::facts::{NodeState, Thresholds};
 use crate::admin::explain::finding::Explanation;
 use crate::admin::node_stats::NodeClient;
 use crate::admin::overview::{NodeOverview, Overview};
@@ -24,7 +24,11 @@ const DEFAULT_WINDOW_S: u32 = 300;
 const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn overview(call: &Call, _: NoQuery, (): ()) -> ApiResult<Overview> {
-    Ok(call.admin().overview(None)?)
+    let mut overview = call.admin().overview(None)?;
+    let running = overview.nodes.iter().filter(|node| node.state == NodeState::Up);
+    let warnings = running.filter_map(|node| call.access.advertised.warning(node.id, node.address.as_deref()?));
+    overview.warnings.extend(warnings);
+    Ok(overview)
 }
 
 pub(super) fn nodes(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<NodeOverview>> {

@@ -6,6 +6,7 @@
 //!
 //! Invariant: a handler learns about the cluster only through the admin client, so it cannot bypass an ACL.
 
+mod advertised;
 mod call;
 mod cluster;
 mod endpoint;

@@ -94,6 +94,7 @@ impl Api {
             logins: Logins::new(node.clone(), console.is_explicit),
             sessions,
             producers,
+            advertised: Default::default(),
             is_read_only,
         });
         let (callers, logins) = (Callers::new(node.clone()), Arc::new(Semaphore::new(MAX_LOGINS)));

@@ -36,8 +36,8 @@ pub struct Position {
     pub partition: i32,
     /// `None` if the group has committed no offset here.
     pub committed: Option<i64>,
-    /// The later of the last commit here and the last change of the group's members, in milliseconds since the Unix
-    /// epoch. `None` if that is unknown, as in a share group.
+    /// The later of the last change of this offset and the last change of the group's members, in milliseconds since
+    /// the Unix epoch. `None` if that is unknown, as in a share group.
     pub active_at_ms: Option<i64>,
     /// `None` if the coordinator had no memory for it.
     pub baseline: Option<Baseline>,
@@ -96,7 +96,8 @@ impl GroupCoordinator {
                 let baseline = baselines.map(|it| it.get(topic.id, partition));
                 // Old commits say nothing about members that may have just joined.
                 let is_known = changed_at_ms.is_some() || members == 0;
-                let active_at_ms = changed_at_ms.max(committed.map(|it| it.commit_timestamp)).filter(|_| is_known);
+                let active_at_ms =
+                    changed_at_ms.max(self.offsets.moved_at_ms(id, name, partition)).filter(|_| is_known);
                 Position {
                     topic_id: topic.id,
                     partition,

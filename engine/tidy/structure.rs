@@ -494,7 +494,7 @@ fn no_test_is_in_a_target_that_is_not_tested() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
-const MAY_BYPASS_IO: [&str; 12] = [
+const MAY_BYPASS_IO: [&str; 13] = [
     "server/src/cli/interrupt.rs",
     "server/src/runtime.rs",
     "server/broker/src/run/sampler.rs",
@@ -507,6 +507,7 @@ const MAY_BYPASS_IO: [&str; 12] = [
     "server/broker/src/logging.rs",
     "server/src/supervisor.rs",
     "server/src/http/server.rs",
+    "server/src/http/api/advertised.rs",
 ];
 
 #[test]

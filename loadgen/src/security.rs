@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result};
 use clap::{Args, ValueEnum};
-use credentials::client::{self, Password, tls_config};
+use credentials::client::{self, Sasl, tls_config};
 use credentials::stores::{Store, Stores, read_file};
-use engine_client::sasl::Credentials;
+use engine_client::sasl::{Credentials, Password};
 use engine_client::security::Security;
 use engine_runtime::scram::ScramMechanism;
 use serde::Serialize;
@@ -55,11 +55,11 @@ impl SecurityArgs {
         };
         let credentials = match &self.user {
             Some(user) => Some(self.credentials(user.clone())?),
-            None => configured.sasl.map(|Password { scram, user, password, is_token }| Credentials {
-                scram,
-                user,
-                password,
-                is_token,
+            None => configured.sasl.map(|sasl| match sasl {
+                Sasl::Password(client::Password { scram, user, password, is_token }) => {
+                    Credentials::Password(Password { scram, user, password, is_token })
+                }
+                Sasl::OAuth(source) => Credentials::OAuth(Arc::new(move || source.first_message())),
             }),
         };
         Ok(Security { tls, credentials })
@@ -78,7 +78,7 @@ impl SecurityArgs {
             Mechanism::ScramSha256 => Some(ScramMechanism::Sha256),
             Mechanism::ScramSha512 => Some(ScramMechanism::Sha512),
         };
-        Ok(Credentials { scram, user, password, is_token: false })
+        Ok(Credentials::Password(Password { scram, user, password, is_token: false }))
     }
 
     fn stores(&self) -> Result<Stores, String> {

@@ -8,6 +8,7 @@ mod cluster;
 mod container;
 mod dev;
 mod environment;
+mod format_options;
 mod kraft;
 mod listeners;
 mod names;
@@ -88,8 +89,8 @@ pub struct Serve {
     /// new records [default: on, but beyond loopback only for callers who log in]
     #[arg(long, value_name = "on|read-only|off", help_heading = "Network")]
     console: Option<String>,
-    /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses, localhost
-    /// and the node's advertised names are always accepted. May be repeated
+    /// Another host name under which the console is opened without TLS, such as that of a proxy. IP addresses,
+    /// localhost and the node's advertised names are always accepted. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Network")]
     console_host: Vec<String>,
     /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
@@ -201,8 +202,8 @@ pub struct Serve {
     /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]
     #[arg(long, value_name = "true|false", help_heading = "Tiered storage")]
     remote_verify: Option<bool>,
-    /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to epoll
-    /// with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
+    /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to
+    /// epoll with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
     #[arg(long, value_name = "auto|uring|epoll", help_heading = "I/O")]
     io: Option<String>,
     /// Whether files bypass the page cache. off is as durable but slower. auto falls back to the page cache with a
@@ -248,8 +249,8 @@ pub struct Serve {
     /// The JAAS file that `KAFKA_OPTS` names.
     #[arg(skip)]
     jaas_file: Option<PathBuf>,
-    /// Whether the settings are for a node that starts now. A cluster node then waits until the host names it listens on
-    /// resolve, and reserves a free port for each port 0.
+    /// Whether the settings are for a node that starts now. A cluster node then waits until the host names it listens
+    /// on resolve, and reserves a free port for each port 0.
     #[arg(skip)]
     is_starting: bool,
     /// The settings that `--kafka-image` has found; `None` without that flag.
@@ -279,6 +280,8 @@ pub struct Settings {
     pub metadata_dir: Option<PathBuf>,
     /// The id that the cluster must have (`--cluster-id`).
     pub cluster_id: Option<ChosenClusterId>,
+    /// The records that a new cluster begins with.
+    pub initial_records: Vec<engine::metadata::MetadataRecord>,
     /// Where the journals are kept (`--journal-dir`, `--retire-journal-dir`).
     pub journal_location: JournalLocation,
     /// The client listeners: broker listeners first, then the controller listener if there is one.
@@ -611,6 +614,7 @@ impl Serve {
             zero_copy_send: self.zero_copy_send,
             retired_dirs: self.retire_dir.len(),
             metadata_dir: self.kraft.metadata_dir,
+            initial_records: self.kraft.initial_records,
             cluster_id: self.cluster_id.map(|id| ChosenClusterId::new(&id, "--cluster-id (CLUSTER_ID)")).transpose()?,
             journal_location: journal_location(self.journal_dir, self.retire_journal_dir, &self.data_dir)?,
             data_dirs: data_dirs(self.data_dir, self.retire_dir)?,
@@ -647,9 +651,8 @@ impl Serve {
         if !self.listen.is_empty() {
             return;
         }
-        let has_addresses = !self.advertise.is_empty()
-            || self.controllers.is_some()
-            || self.http.as_ref().is_some_and(|it| it != "off");
+        let has_addresses =
+            !self.advertise.is_empty() || self.is_in_cluster() || self.http.as_ref().is_some_and(|it| it != "off");
         if self.container.is_some() && self.insecure && !has_addresses {
             self.listen.push(":9092".to_owned());
             self.advertise.push("localhost:9092".to_owned());
@@ -744,7 +747,7 @@ impl Serve {
     /// after its process starts.
     #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
-        let is_cluster_start = self.is_starting && self.controllers.is_some();
+        let is_cluster_start = self.is_starting && self.is_in_cluster();
         let waits = is_cluster_start && host_and_port(address).is_some();
         loop {
             match resolve(address) {

@@ -19,7 +19,6 @@ pub mod cores;
 mod gateway;
 pub mod host;
 pub mod http;
-pub mod jwks_download;
 pub mod remote_store;
 pub mod run_files;
 mod runtime;

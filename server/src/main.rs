@@ -15,12 +15,12 @@ use corelog::config::{self, Serve, Settings, check_address_space, check_descript
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{self, Host, checks, cpus, locks};
+use corelog::http;
 use corelog::http::server::HttpPort;
 use corelog::remote_store::RemoteStore;
 use corelog::run_files::RunFiles;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
 use corelog::supervisor::{self, Notifier, Phase};
-use corelog::{http, jwks_download};
 use corelog_broker::allocator;
 use corelog_broker::broker::{BrokerConfig, SharedState};
 use corelog_broker::http_memory::{HttpMemory, MeasuredAllocator};
@@ -178,6 +178,7 @@ fn broker_config(
         retired_dirs: settings.retired_dirs,
         metadata_dir: settings.metadata_dir.clone(),
         cluster_id: settings.cluster_id.clone(),
+        initial_records: settings.initial_records.clone(),
         journal_location: settings.journal_location.clone(),
         deletion_step_bytes: DELETION_STEP_BYTES,
         node_id: settings.node_id,
@@ -235,7 +236,6 @@ fn broker_config(
 fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Security, String> {
     let (configs, flags) = (&broker_settings.static_configs, &settings.security);
     let mut security = Security::new(&settings.listeners, configs, flags)?;
-    security.jwks_downloader = Some(jwks_download::get);
     settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
     settings.http.iter().try_for_each(|http| security.check_http(http.address, flags))?;
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());

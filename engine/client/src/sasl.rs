@@ -1,6 +1,8 @@
-//! Logs in on a connection with SASL PLAIN (RFC 4616) or SCRAM.
+//! Logs in on a connection with SASL PLAIN (RFC 4616), SCRAM or OAUTHBEARER (RFC 7628).
 
-use anyhow::{Context, Result, ensure};
+use std::sync::Arc;
+
+use anyhow::{Context, Error, Result, ensure};
 use engine_runtime::io::Io;
 use engine_runtime::scram::ScramMechanism;
 use wire::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
@@ -10,8 +12,16 @@ use super::connection::Connection;
 use super::error::check_with_message;
 use super::scram::Login;
 
+/// The secret with which a client logs in.
+pub enum Credentials {
+    /// For PLAIN or SCRAM.
+    Password(Password),
+    /// For OAUTHBEARER: a function that returns the first message, with a current token. It may block.
+    OAuth(Arc<dyn Fn() -> Result<Vec<u8>, String> + Send + Sync>),
+}
+
 /// A user with a password and a SASL mechanism.
-pub struct Credentials {
+pub struct Password {
     /// `None` selects PLAIN.
     pub scram: Option<ScramMechanism>,
     /// The name without the prefix `User:`.
@@ -25,16 +35,27 @@ pub struct Credentials {
 impl Credentials {
     /// Logs in on a connection that has just negotiated its API versions.
     pub(crate) async fn authenticate(&self, io: &Io, connection: &mut Connection) -> Result<()> {
+        let first_message = match self {
+            Credentials::Password(password) => return password.authenticate(io, connection).await,
+            Credentials::OAuth(first_message) => first_message.clone(),
+        };
+        let message = io.spawn_blocking(move || first_message()).await?.map_err(Error::msg)?;
+        choose_mechanism(connection, "OAUTHBEARER").await?;
+        let challenge = exchange(connection, message).await?;
+        let reason = String::from_utf8_lossy(&challenge);
+        ensure!(challenge.is_empty(), "the broker rejects the OAuth token ({reason:.200}); its log has the reason");
+        Ok(())
+    }
+}
+
+impl Password {
+    async fn authenticate(&self, io: &Io, connection: &mut Connection) -> Result<()> {
         let name = match self.scram {
             None => "PLAIN",
             Some(ScramMechanism::Sha256) => "SCRAM-SHA-256",
             Some(ScramMechanism::Sha512) => "SCRAM-SHA-512",
         };
-        let request = SaslHandshakeRequest { mechanism: name.into() };
-        let (code, offered) =
-            connection.call(&request, |response| Ok((response.error_code, response.mechanisms.join(", ")))).await?;
-        ensure!(code == 0 || !offered.is_empty(), "the listener does not use SASL; omit --user");
-        ensure!(code == 0, "the broker does not offer {name}; set --sasl-mechanism to one of {offered}");
+        choose_mechanism(connection, name).await?;
         let result = match self.scram {
             None => exchange(connection, format!("\0{}\0{}", self.user, self.password).into()).await.map(drop),
             Some(mechanism) => self.log_in_with_scram(io, connection, mechanism).await,
@@ -51,6 +72,15 @@ impl Credentials {
         ensure!(exchange(connection, last).await? == verifier, "the broker's SCRAM signature is wrong");
         Ok(())
     }
+}
+
+async fn choose_mechanism(connection: &mut Connection, name: &str) -> Result<()> {
+    let request = SaslHandshakeRequest { mechanism: name.into() };
+    let (code, offered) =
+        connection.call(&request, |response| Ok((response.error_code, response.mechanisms.join(", ")))).await?;
+    ensure!(code == 0 || !offered.is_empty(), "the listener does not use SASL; omit --user");
+    ensure!(code == 0, "the broker does not offer {name}; set --sasl-mechanism to one of {offered}");
+    Ok(())
 }
 
 async fn exchange(connection: &mut Connection, message: Vec<u8>) -> Result<Vec<u8>> {

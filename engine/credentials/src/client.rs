@@ -9,6 +9,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::jaas::LoginModule;
+use crate::oauth::TokenSource;
 use crate::properties::{self, Configs};
 use crate::stores::{StoreConfigs, Stores, read_file};
 use crate::trust;
@@ -19,7 +20,15 @@ pub struct Credentials {
     /// `None` for plaintext.
     pub tls: Option<Arc<ClientConfig>>,
     /// `None` if the listener does not use SASL.
-    pub sasl: Option<Password>,
+    pub sasl: Option<Sasl>,
+}
+
+/// The secret with which a client logs in.
+pub enum Sasl {
+    /// For PLAIN or SCRAM.
+    Password(Password),
+    /// For OAUTHBEARER.
+    OAuth(Box<TokenSource>),
 }
 
 /// A login with SASL PLAIN or SCRAM.
@@ -52,8 +61,11 @@ impl Credentials {
         }
         let tls = protocol.ends_with("SSL").then(|| tls_config(&Stores::read(&configs)?).map(Arc::new));
         let remedy = "SASL requires a sasl.mechanism of PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, and a sasl.jaas.config \
-             with username and password";
-        let sasl = protocol.starts_with("SASL").then(|| password(configs).ok_or(remedy.to_owned()));
+             with username and password; or the sasl.mechanism OAUTHBEARER";
+        let sasl = protocol.starts_with("SASL").then(|| match StoreConfigs::text(&configs, "sasl.mechanism") {
+            Some("OAUTHBEARER") => TokenSource::from_configs(configs).map(|source| Sasl::OAuth(source.into())),
+            _ => password(configs).map(Sasl::Password).ok_or(remedy.to_owned()),
+        });
         Ok(Credentials { tls: tls.transpose()?, sasl: sasl.transpose()? })
     }
 }

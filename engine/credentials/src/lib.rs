@@ -7,7 +7,9 @@
 
 pub mod client;
 pub mod contexts;
+pub mod http;
 pub mod jaas;
+pub mod oauth;
 pub mod properties;
 pub mod spelling;
 pub mod stores;

@@ -123,6 +123,8 @@ apis! {
     DescribeTopicPartitions => DescribeTopicPartitionsRequest;
     ShareGroupHeartbeat => ShareGroupHeartbeatRequest;
     ShareGroupDescribe => ShareGroupDescribeRequest;
+    StreamsGroupHeartbeat => StreamsGroupHeartbeatRequest;
+    StreamsGroupDescribe => StreamsGroupDescribeRequest;
     ShareFetch => ShareFetchRequest;
     ShareAcknowledge => ShareAcknowledgeRequest;
     AddRaftVoter => AddRaftVoterRequest;

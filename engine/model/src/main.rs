@@ -12,6 +12,7 @@
 
 mod bootstrap;
 mod compaction;
+mod dynamic_quorum;
 mod replication;
 mod tiering;
 mod truncation;
@@ -124,6 +125,7 @@ fn main() {
         run::<truncation::Cfg>("truncation", &which),
         run::<compaction::Cfg>("compaction", &which),
         run::<bootstrap::Cfg>("bootstrap", &which),
+        run::<dynamic_quorum::Cfg>("dynamic-quorum", &which),
         run::<tiering::Cfg>("tiering", &which),
         run::<replication::Model>("replication", &which),
     ];

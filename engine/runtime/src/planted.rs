@@ -156,15 +156,15 @@ pub enum Bug {
     DirectWriteDropsLastBlock,
     /// Deliberate bug: a segment is sealed, and so truncated, before it counts the direct writes that were made to it.
     RollCutsUnsettledWrite,
-    /// Deliberate bug: a log bypasses the journal before a checkpoint covers its earlier batches, so that startup has to
-    /// copy its extents.
+    /// Deliberate bug: a log bypasses the journal before a checkpoint covers its earlier batches, so that startup has
+    /// to copy its extents.
     ExtentBeforeCheckpoint,
     /// Deliberate bug: the checkpoint of a startup omits the producer state from the extents that it covers.
     ExtentProducersNotCheckpointed,
     /// Deliberate bug: recovery does not add the transactions that extents abort to the transaction index.
     ExtentAbortsForgotten,
-    /// Deliberate bug: a checkpoint omits the index entries that are not in the index file, so that their CRCs are later
-    /// computed from the disk.
+    /// Deliberate bug: a checkpoint omits the index entries that are not in the index file, so that their CRCs are
+    /// later computed from the disk.
     IndexEntriesNotCheckpointed,
     /// Deliberate bug: a partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
@@ -360,8 +360,8 @@ pub enum Bug {
     WaiterOutlivesFetch,
     /// Deliberate bug: a subscription misses a new high watermark.
     LostMarkOfHighWatermark,
-    /// Deliberate bug: a subscription of a `read_committed` consumer misses a new high watermark while a transaction holds
-    /// the last stable offset back.
+    /// Deliberate bug: a subscription of a `read_committed` consumer misses a new high watermark while a transaction
+    /// holds the last stable offset back.
     LostMarkOfHiddenRecords,
     /// Deliberate bug: a subscription misses a new local log start offset.
     LostMarkOfLogStart,
@@ -695,6 +695,10 @@ pub enum Bug {
     AddedSharePartitionStartsAtEnd,
     /// Deliberate bug: a share partition's start offset is not stored before the first acknowledgement.
     ShareStartOnlyInMemory,
+    /// Deliberate bug: a record is archived although the write of its dead letter has failed.
+    ArchivesAfterFailedDeadLetter,
+    /// Deliberate bug: an initial voter forms a cluster without asking the other bootstrap servers (F10).
+    BootstrapWithoutWitnesses,
     /// Deliberate bug: a consumer gets evicted records only if it fetches again before the loaded block expires (TS19).
     SlowConsumerMissesBlock,
     /// Deliberate bug: switching tiering off keeps the remote end, although the objects are deleted (TS23).
@@ -744,12 +748,13 @@ impl Bug {
     ];
 
     /// The deliberate bugs that only several features together reveal, and that the combined workload must detect.
-    pub const COMBINED_BUGS: [Bug; 6] = [
+    pub const COMBINED_BUGS: [Bug; 7] = [
         Bug::CommitsUnlistedTransaction,
         Bug::PlanIgnoresDiskOverhead,
         Bug::RestoreInheritsRetention,
         Bug::AddedSharePartitionStartsAtEnd,
         Bug::ShareStartOnlyInMemory,
+        Bug::ArchivesAfterFailedDeadLetter,
         Bug::SlowConsumerMissesBlock,
     ];
 

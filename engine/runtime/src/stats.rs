@@ -377,6 +377,15 @@ pub struct StoreRequestStats {
     pub bytes: Counter,
 }
 
+/// The dead letters (KIP-1191) of the share partitions that this core leads.
+#[derive(Debug, Default)]
+pub struct DeadLetterStats {
+    /// Dead letters that are known to be committed.
+    pub written: Counter,
+    /// The share partitions whose dead letters keep failing.
+    pub stalled_partitions: Gauge,
+}
+
 /// Tiered storage. The gauges cover the partitions that this core leads.
 #[derive(Debug, Default)]
 pub struct RemoteStats {
@@ -632,6 +641,8 @@ pub struct CoreStats {
     pub zero_copy: ZeroCopyStats,
     /// Tiered storage.
     pub remote: RemoteStats,
+    /// Dead-letter queues.
+    pub dead_letters: DeadLetterStats,
     /// The number of requests that are waiting on this core's partitions, either for records to become durable or for
     /// new records to arrive.
     pub waiting: Gauge,
@@ -674,6 +685,7 @@ impl Default for CoreStats {
             connections: ConnectionStats::default(),
             zero_copy: ZeroCopyStats::default(),
             remote: RemoteStats::default(),
+            dead_letters: DeadLetterStats::default(),
             waiting: Gauge::default(),
             memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),

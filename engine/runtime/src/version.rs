@@ -3,8 +3,9 @@
 //! Only a release freezes a format. Until then a format changes in place, and [`FORMAT`] keeps the builds apart. A
 //! change of a released format needs a new [`Version`], which is used in two ways:
 //!
-//! - The cluster's *finalized version* is the level of the feature `corelog.version`. No node writes a record or file of
-//!   a later version, or depends on a later message. Until an operator raises the level, any node can be rolled back.
+//! - The cluster's *finalized version* is the level of the feature `corelog.version`. No node writes a record or file
+//!   of a later version, or depends on a later message. Until an operator raises the level, any node can be rolled
+//!   back.
 //! - The two ends of an inter-node connection [negotiate](VersionOffer::negotiate) the version in which they encode
 //!   messages.
 //!
@@ -14,7 +15,7 @@ use std::fmt;
 
 /// The *format number*, which data directories, journals, checkpoints, metadata logs, inter-node frames, manifests and
 /// backups carry. A build refuses all of them if they have another number. Raise it with every change in place.
-pub const FORMAT: u16 = 10;
+pub const FORMAT: u16 = 11;
 
 /// The error for an intact file whose format number is not [`FORMAT`]. Such a file must not be repaired or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

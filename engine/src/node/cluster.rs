@@ -59,6 +59,11 @@ pub struct ClusterConfig {
     /// The `HOST:PORT` addresses of the initial controllers, by node id. These nodes form the cluster's first quorum.
     /// After that, the list serves only as a hint for where to reach the controllers.
     pub controllers: BTreeMap<i32, String>,
+    /// The `HOST:PORT` addresses of further controllers (`controller.quorum.bootstrap.servers`). Either list may be
+    /// empty, but not both.
+    pub bootstrap_servers: Vec<String>,
+    /// True if this node makes itself a voter (`controller.quorum.auto.join.enable`).
+    pub joins_voters: bool,
     /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
     /// How this node authenticates other nodes.
@@ -186,7 +191,8 @@ impl Core {
         let config = self.config();
         let endpoints = config.cluster.as_ref().expect("only the node of a cluster has this task").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
-        let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
+        let log_dirs = config.log_dirs()?;
+        let broker = Broker { endpoints, rack, log_dirs, shards: config.shards as u32, ..Broker::default() };
         let mut suspects =
             suspect_logs(recovered, journals_lost, DiskGeneration::new(self.io(), data_dir).read().await);
         if suspects.is_older_copy(&member.image(), config.node_id) {

@@ -529,7 +529,8 @@ impl Core {
         // A single node needs no incarnation: the lock on its data directory keeps other processes out, and its broker
         // is never fenced.
         let shards = u32::try_from(config.shards).expect("the shard count must fit in a u32");
-        let broker = Broker { id: config.node_id, endpoints, rack, shards, ..Broker::default() };
+        let log_dirs = config.log_dirs().expect("the startup has checked the directories");
+        let broker = Broker { id: config.node_id, endpoints, rack, shards, log_dirs, ..Broker::default() };
         match self.controller(ControllerRequest::RegisterBroker(broker)).await? {
             ControllerReply::RegisterBroker(result) => Some(result),
             other => unreachable!("unexpected reply to RegisterBroker: {other:?}"),

@@ -1,18 +1,80 @@
 //! Reads the files that `kafka-storage.sh format` leaves in a data directory.
 //!
 //! The tool writes `meta.properties`, and the cluster's initial records in `bootstrap.checkpoint` or in a snapshot in
-//! `__cluster_metadata-0`. The node takes its ids from the first file and ignores the others.
+//! `__cluster_metadata-0`. The node takes its ids from the first file, and the initial voters and SCRAM users from the
+//! others.
 //!
 //! Invariant: of these files, only `meta.properties` is ever changed, and it keeps Kafka's values.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
 use crate::io::Io;
-use crate::protocol::Uuid;
+use crate::metadata::MetadataRecord;
+use crate::metadata::brokers::address;
+use crate::metadata::scram::{ScramCredential, ScramMechanism};
+use crate::protocol::data::{UserScramCredentialRecord, VotersRecord};
+use crate::protocol::{Decoder, Message, Uuid};
+use crate::record::{Scratch, batches};
 
 /// The directory of Kafka's metadata log. No topic can have a partition with this name.
 pub(super) const METADATA_PARTITION: &str = "__cluster_metadata-0";
+/// The files with the initial records, relative to the metadata directory. Kafka 4.4 writes only the second.
+pub const CHECKPOINT_FILES: [&str; 2] =
+    ["bootstrap.checkpoint", "__cluster_metadata-0/00000000000000000000-0000000000.checkpoint"];
+/// The key of the control record that lists the voters: version 0, and the type `KRAFT_VOTERS`.
+const VOTERS_KEY: &[u8] = &[0, 0, 0, 6];
+/// The start of a `UserScramCredentialRecord`: the frame version, the record type and the record version, as varints.
+const SCRAM_PREFIX: &[u8] = &[1, 11, 0];
+
+/// The options of `kafka-storage.sh format` that determine how a cluster begins (KIP-853, KIP-900).
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct FormatOptions {
+    /// The addresses of the initial voters, by node id. Empty with `--no-initial-controllers` or a static quorum.
+    pub voters: BTreeMap<i32, String>,
+    /// The credentials of `--add-scram`.
+    pub users: Vec<MetadataRecord>,
+}
+
+impl FormatOptions {
+    /// Adds the options in one of the [`CHECKPOINT_FILES`]. Returns `None` if the file is corrupt.
+    pub fn add_checkpoint(&mut self, file: &[u8]) -> Option<()> {
+        let mut scratch = Scratch::new();
+        let mut plain = Vec::new();
+        let mut is_complete = false;
+        for batch in batches(file) {
+            let batch = batch.ok().filter(|batch| batch.crc_ok())?;
+            let is_control = batch.attributes().is_control();
+            // The last batch of a snapshot is a footer.
+            is_complete = is_control && batch.base_offset() > 0;
+            for record in batch.records(&mut scratch, &mut plain, file.len()).ok()? {
+                let record = record.ok()?;
+                let value = record.value.unwrap_or_default();
+                if is_control && record.key == Some(VOTERS_KEY) {
+                    for voter in VotersRecord::decode(&mut Decoder::new(value), 0).ok()?.voters {
+                        let endpoint = voter.endpoints.first()?;
+                        self.voters.insert(voter.voter_id, address(&endpoint.host, endpoint.port));
+                    }
+                } else if let Some(body) = value.strip_prefix(SCRAM_PREFIX).filter(|_| !is_control) {
+                    let it = UserScramCredentialRecord::decode(&mut Decoder::new(body), 0).ok()?;
+                    let credential = ScramCredential {
+                        salt: it.salt.to_vec(),
+                        stored_key: it.stored_key.to_vec(),
+                        server_key: it.server_key.to_vec(),
+                        iterations: Some(it.iterations).filter(|iterations| *iterations > 0)?,
+                    };
+                    self.users.push(MetadataRecord::ScramCredential {
+                        user: it.name.to_string(),
+                        mechanism: ScramMechanism::from_code(it.mechanism)?,
+                        credential: Some(credential),
+                    });
+                }
+            }
+        }
+        is_complete.then_some(())
+    }
+}
 
 /// The values of a `meta.properties` that Kafka has written and Corelog has not extended yet.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -305,12 +305,20 @@ pub(super) async fn chosen_cluster_id(io: &Io, config: &NodeConfig) -> Result<Op
         }
         if identity::node_of(io, dir).await.is_none() {
             tracing::warn!(
-                "using the ids in Kafka's file {path}; feature levels, voters and SCRAM users that were given to \
-                 kafka-storage.sh have no effect. Create the first SCRAM users with --scram-users"
+                "using the ids in Kafka's file {path}; feature levels that were given to kafka-storage.sh have no \
+                 effect. Change them with `corelog cluster features`"
             );
         }
     }
     Ok(chosen)
+}
+
+/// Returns the `directory.id` in the file of `dir`, if it has one.
+pub(super) async fn directory_id(io: &Io, dir: &Path) -> Option<Uuid> {
+    let text = read_text(io, dir).await.ok()?;
+    MetaProperties::parse(&text)
+        .map(|own| own.directory_id)
+        .or_else(|| KafkaProperties::parse(&text).ok()??.directory_id)
 }
 
 /// Returns the directories among `data_dirs` that the node has used before and that have been emptied since.

@@ -8,23 +8,32 @@ use futures_lite::future::{or, pending};
 
 use super::core::{Core, Message};
 use super::events::EventLog;
-use super::{ChosenClusterId, NodeConfig, StartError};
+use super::{ChosenClusterId, NodeConfig, StartError, meta_properties};
 use crate::controller::sessions::SessionTiming;
 use crate::io::{Class, YieldBudget};
 use crate::limits::max_unauthenticated_peers;
 use crate::link::frame::Sender;
 use crate::metadata::{NewImage, features};
+use crate::protocol::Uuid;
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{DECOMMISSIONED, Member, MemberConfig};
 use crate::shard::message::Request;
 
 impl NodeConfig {
-    fn member_config(&self, data_dir: &Path, cluster_id: Option<ChosenClusterId>) -> MemberConfig {
+    fn member_config(
+        &self,
+        data_dir: &Path,
+        cluster_id: Option<ChosenClusterId>,
+        directory_alias: Option<Uuid>,
+    ) -> MemberConfig {
         let cluster = self.cluster.as_ref();
         MemberConfig {
             directory: data_dir.join(METADATA_DIRECTORY),
             controllers: cluster.map(|cluster| cluster.controllers.clone()).unwrap_or_default(),
             cluster_id,
+            bootstrap_servers: cluster.map(|cluster| cluster.bootstrap_servers.clone()).unwrap_or_default(),
+            initial_records: self.initial_records.clone(),
+            directory_alias,
             listen: cluster.map(|cluster| cluster.listen),
             trust: cluster.map(|cluster| cluster.trust.clone()).unwrap_or_default(),
             settings: self.settings.clone(),
@@ -46,7 +55,8 @@ impl Core {
     ) -> Result<(Rc<Member>, Sender), StartError> {
         assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
         let member = Rc::<Member>::default();
-        let config = self.config().member_config(data_dir, cluster_id);
+        let directory_alias = meta_properties::directory_id(self.io(), data_dir).await;
+        let config = self.config().member_config(data_dir, cluster_id, directory_alias);
         self.io().spawn(Class::Foreground, self.clone().run_member(member.clone(), config));
         self.0.member.replace(Some(member.clone()));
         let joined = self.unless_expelled(member.joined()).await?;

@@ -22,7 +22,7 @@ pub mod group_lag;
 mod health;
 mod identity;
 pub(crate) mod journal_dir;
-mod kafka_storage;
+pub mod kafka_storage;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
@@ -62,7 +62,9 @@ use crate::log::journal::growth::resumed_file_bytes;
 use crate::log::journal::reserve::{placeholder_bytes, startup_bytes};
 use crate::log::recovery::RecoveredJournal;
 use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
+use crate::metadata::MetadataRecord;
 use crate::metadata::Settings;
+use crate::metadata::cordon::{self, LogDir};
 use crate::shard::exchange::Exchange;
 
 /// A node's static configuration, shared by all of its cores.
@@ -79,6 +81,8 @@ pub struct NodeConfig {
     pub metadata_dir: Option<PathBuf>,
     /// The id that the cluster must have. With `None`, Kafka's `meta.properties` may name one.
     pub cluster_id: Option<ChosenClusterId>,
+    /// The records that a new cluster begins with if this node is its first active controller, such as SCRAM users.
+    pub initial_records: Vec<MetadataRecord>,
     /// Where the journals are kept.
     pub journal_location: JournalLocation,
     /// The bytes of a deleted file that are normally freed at a time, at least 1. Smaller files are unlinked at once.
@@ -124,6 +128,12 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns the data directories that may hold partitions.
+    fn log_dirs(&self) -> Result<Vec<LogDir>, StartError> {
+        cordon::log_dirs(&self.data_dirs[..self.data_dirs.len() - self.retired_dirs], &self.settings)
+            .map_err(StartError)
+    }
+
     /// Returns true if this node hosts partitions, false if it is only a controller.
     pub fn is_broker(&self) -> bool {
         self.shards > 0

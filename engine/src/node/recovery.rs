@@ -1,8 +1,8 @@
 //! A shard's startup recovery: it reads journals, takes over its logs and releases the old journal files.
 //!
-//! Records that are only in the old journals are copied into a new journal file, and a checkpoint is written. The copies
-//! carry a higher owner epoch, a per-log counter that makes later recoveries ignore the originals. The old files are
-//! released only after every shard has done this.
+//! Records that are only in the old journals are copied into a new journal file, and a checkpoint is written. The
+//! copies carry a higher owner epoch, a per-log counter that makes later recoveries ignore the originals. The old files
+//! are released only after every shard has done this.
 //!
 //! Invariant: a crash at any point leaves either the old files or their complete replacement.
 
@@ -247,7 +247,7 @@ impl Core {
                 .get(&recovered.record.id.topic_id)
                 .expect("every recovered log must belong to a topic in the image");
             let owner_epoch = recovered.record.owner_epoch + 1;
-            let (assignment, dir) = shard.locate_partition(topic, recovered.record.id);
+            let (assignment, dir) = shard.locate_partition(&start.image, topic, recovered.record.id);
             let mut log = Log::restore(recovered.record, &topic.name, dir, Default::default());
             log.set_owner_epoch(owner_epoch);
             if config.accept_loss && log.is_suspended() {

@@ -132,6 +132,7 @@ impl Core {
     async fn start_broker(&self) -> Result<Started, StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
+        config.log_dirs()?;
         if let Some(limit) = config.max_disk {
             let has_run = self.has_journals().await;
             limit.check(config.all_journal_bytes(), config.all_reserve_bytes(), has_run).map_err(StartError)?;
@@ -140,7 +141,9 @@ impl Core {
         let cluster_id = meta_properties::chosen_cluster_id(io, config).await?;
         let lock_files = self.claim_data_dirs().await?;
         // A sole controller cannot get the metadata from anywhere else.
-        let has_peers = config.cluster.iter().flat_map(|it| it.controllers.keys()).any(|id| *id != config.node_id);
+        let has_peers = config.cluster.as_ref().is_some_and(|cluster| {
+            !cluster.bootstrap_servers.is_empty() || cluster.controllers.keys().any(|id| *id != config.node_id)
+        });
         let candidates = config.metadata_dir_first();
         let data_dir = find_metadata(io, &candidates, emptied.filter(|_| has_peers)).await?;
         check_metadata_dir_active(data_dir, config)?;

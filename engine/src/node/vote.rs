@@ -6,7 +6,7 @@
 //! between, the metadata does not show that the node should vote. The node therefore expects a vote in either case:
 //!
 //! - This process has seen another directory hold the node's vote.
-//! - `--controllers` lists the node, and its disk has never stored a Raft entry.
+//! - The node is an initial voter or joins automatically, and its disk has never stored a Raft entry.
 //!
 //! A voter that an operator has removed meets neither condition, so it stays without a vote.
 
@@ -53,7 +53,7 @@ impl<'a> Vote<'a> {
     pub(super) fn new(core: &'a Core, member: &'a Member, directory_id: Uuid, address: String) -> Vote<'a> {
         let config = core.config();
         let is_listed =
-            config.cluster.as_ref().is_some_and(|cluster| cluster.controllers.contains_key(&config.node_id));
+            config.cluster.as_ref().is_some_and(|it| it.joins_voters || it.controllers.contains_key(&config.node_id));
         let state = if is_listed && member.stored_index() == 0 { VoteState::NotAdded } else { VoteState::Settled };
         Vote { core, member, own: Voter { directory_id, address }, state: Cell::new(state) }
     }
@@ -61,6 +61,10 @@ impl<'a> Vote<'a> {
     /// Returns true if the quorum cannot count on a vote that this node should have.
     pub(super) fn is_missing(&self) -> bool {
         self.update() != VoteState::Settled
+    }
+
+    fn joins_voters(&self) -> bool {
+        self.core.config().cluster.as_ref().is_some_and(|cluster| cluster.joins_voters)
     }
 
     fn update(&self) -> VoteState {
@@ -81,8 +85,9 @@ impl<'a> Vote<'a> {
     /// Task that restores a missing vote if `controller.auto.replace.disk` is set, and otherwise logs the command.
     pub(super) async fn maintain(&self) {
         let (io, config) = (self.core.io(), self.core.config());
-        let (id, is_automatic) =
-            (config.node_id, self.member.image().broker_values(&config.settings).boolean(AUTO_REPLACE_DISK));
+        let id = config.node_id;
+        let is_automatic =
+            self.joins_voters() || self.member.image().broker_values(&config.settings).boolean(AUTO_REPLACE_DISK);
         let mut next_warning = None;
         loop {
             let (problem, remedy) = match self.update() {
@@ -121,7 +126,11 @@ impl<'a> Vote<'a> {
     /// Sentences that explain why the step is not possible now.
     async fn request_restoration(&self) -> Result<(), String> {
         let before = self.member.image();
-        let request = ControllerRequest::RestoreVote(self.core.config().node_id, self.own.clone());
+        let id = self.core.config().node_id;
+        let request = match self.joins_voters() && !before.voters.contains_key(&id) {
+            true => ControllerRequest::AddVoter(id, self.own.clone()),
+            false => ControllerRequest::RestoreVote(id, self.own.clone()),
+        };
         match self.member.request(self.core.io(), request).await {
             Some(ControllerReply::Done(Ok(()))) if self.member.image().voters != before.voters => Ok(()),
             Some(ControllerReply::Done(Err(error))) => {

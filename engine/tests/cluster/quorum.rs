@@ -20,6 +20,7 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
 use engine::quorum::unsafe_recovery;
 
+mod dynamic;
 mod load;
 
 use crate::cluster::{encode_frame, failing_seeds, ms, seeds};
@@ -42,6 +43,8 @@ struct Cluster {
     nodes: Vec<Node>,
     /// Number of initial voters. The first `listed` nodes bootstrap the cluster.
     listed: usize,
+    /// If set, every node has the others as bootstrap servers. These nodes list only themselves, and the rest no voter.
+    standalone: Option<BTreeSet<usize>>,
     /// The first metadata image observed at each offset.
     images: RefCell<BTreeMap<i64, Arc<MetadataImage>>>,
     /// Topics whose creation a controller has acknowledged. `blocks` holds the allocated producer id blocks.
@@ -69,6 +72,7 @@ impl Cluster {
             world,
             nodes,
             listed,
+            standalone: None,
             images: RefCell::default(),
             created: Rc::default(),
             blocks: Rc::default(),
@@ -90,9 +94,12 @@ impl Cluster {
     fn start(&mut self, id: usize) {
         let address = |node: &Node| SocketAddr::new(self.world.address(node.machine), PORT);
         let own = address(&self.nodes[id]);
-        let config = MemberConfig {
+        let mut config = MemberConfig {
             directory: self.nodes[id].directory.clone().into(),
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
+            bootstrap_servers: Vec::new(),
+            initial_records: Vec::new(),
+            directory_alias: None,
             cluster_id: None,
             listen: Some(own),
             trust: Default::default(),
@@ -102,6 +109,10 @@ impl Cluster {
             max_unauthenticated: 64,
             snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
         };
+        if let Some(standalone) = &self.standalone {
+            config.bootstrap_servers = config.controllers.values().cloned().collect();
+            config.controllers.retain(|listed, _| *listed == id as i32 && standalone.contains(&id));
+        }
         let endpoints =
             vec![Endpoint { listener: CLUSTER_LISTENER.to_owned(), host: own.ip().to_string(), port: PORT }];
         let node = &mut self.nodes[id];

@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
+use engine::metadata::Settings;
+use engine::metadata::cordon::CORDONED_LOG_DIRS;
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
@@ -192,6 +195,41 @@ fn the_disk_with_the_metadata_log_is_not_emptied() {
     });
     world.crash(node, CrashKind::Kill);
     assert!(start(), "the node must start once the metadata log has been moved manually");
+}
+
+#[test]
+fn a_cordoned_directory_gets_no_replica() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let settings =
+        Settings::new(1, [(CORDONED_LOG_DIRS.to_owned(), "/one/".to_owned())].into()).expect("valid settings");
+    let broker =
+        Broker::start(world.clone(), node, NodeConfig { settings, ..config(&["/one", "/two"], 0) }, PARTITIONS, &[]);
+    append_to_all(&broker, 0..1);
+    let id = broker.id(0);
+    let shard = broker.core.shard_of(id);
+    let move_to_first = || match broker
+        .block_on(move |core| async move { core.request(shard, Request::MoveLogs(vec![(id, 0)])).await })
+    {
+        Some(Reply::MoveLogs(moved)) => moved[0],
+        other => panic!("unexpected reply: {other:?}"),
+    };
+    let cordon = |list: &str| {
+        let change = ConfigChange { name: CORDONED_LOG_DIRS.into(), operation: 0, value: Some(list.into()) };
+        let resources = vec![(ConfigResource::Broker("1".into()), vec![change])];
+        let reply = broker.control(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false });
+        matches!(reply, ControllerReply::AlterConfigs(results) if results[0].1.is_ok())
+    };
+    assert_eq!(move_to_first(), ErrorCode::InvalidReplicaAssignment);
+    assert!(!cordon("/three") && cordon("/one, /two"));
+    let topic = NewTopic { name: "new".into(), partitions: 1, replication_factor: 1, ..NewTopic::default() };
+    let reply = broker.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
+    assert!(format!("{reply:?}").contains("InvalidReplicationFactor"), "{reply:?}");
+    assert!(cordon("/two"));
+    assert_eq!(move_to_first(), ErrorCode::None);
+    world.run_for(Duration::from_secs(5));
+    broker.stop();
+    assert_eq!(["/one", "/two"].map(|dir| partitions_in(&world, node, dir)), [1, PARTITIONS as usize - 1]);
 }
 
 #[test]

@@ -33,6 +33,7 @@ impl TestNode {
             retired_dirs: 0,
             metadata_dir: None,
             cluster_id: None,
+            initial_records: Vec::new(),
             journal_location: JournalLocation::DataDirs,
             deletion_step_bytes: DELETION_STEP_BYTES,
             node_id: 1,

@@ -131,6 +131,8 @@ macro_rules! with_api_table {
             WriteShareGroupState: share_state::write, Inline, Once, Broker, General;
             DeleteShareGroupState: share_state::delete, Inline, Once, Broker, General;
             ReadShareGroupStateSummary: share_state::summarize, Inline, Repeatable, Broker, General;
+            StreamsGroupHeartbeat: streams_groups::heartbeat, Inline, Once, Broker, General;
+            StreamsGroupDescribe: streams_groups::describe, Inline, Repeatable, Broker, General;
             DescribeShareGroupOffsets: share_offsets::describe, Inline, Repeatable, Broker, General;
             AlterShareGroupOffsets: share_offsets::alter, Inline, Once, Broker, General;
             DeleteShareGroupOffsets: share_offsets::delete, Inline, Once, Broker, General;

@@ -197,6 +197,8 @@ pub struct FixedLimits {
     pub share_sessions: usize,
     /// Whether the `consumer` group protocol is enabled (`group.coordinator.rebalance.protocols`).
     pub consumer_groups: bool,
+    /// Whether the `streams` group protocol is enabled.
+    pub streams_groups: bool,
 }
 
 impl FixedLimits {
@@ -212,6 +214,7 @@ impl FixedLimits {
             auto_create_topics: values.boolean("auto.create.topics.enable"),
             described_partitions: size("max.request.partition.size.limit"),
             share_sessions: size("group.share.max.share.sessions"),
+            streams_groups: values.list("group.coordinator.rebalance.protocols").any(|protocol| protocol == "streams"),
             consumer_groups: values
                 .list("group.coordinator.rebalance.protocols")
                 .any(|protocol| protocol == "consumer"),

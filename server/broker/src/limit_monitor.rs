@@ -133,6 +133,11 @@ impl Advice {
             Limit::ShareGroupMembers => {
                 ("the members of a share group", GROUP_IS_FULL, "Stop some consumers, or raise group.share.max.size")
             }
+            Limit::StreamsGroupMembers => (
+                "the members of a streams group",
+                GROUP_IS_FULL,
+                "Stop some stream threads, or raise group.streams.max.size",
+            ),
             Limit::TransactionalIdBytes => (
                 "a shard's memory for transactional ids",
                 "new transactional ids receive COORDINATOR_LOAD_IN_PROGRESS",

@@ -287,6 +287,11 @@ impl Renderer<'_> {
         self.counter("corelog_coordinator_loaded_bytes_total", help, |core| {
             &core.housekeeping.coordinator_loaded_bytes
         });
+        let help = "Dead letters that the share partitions led by this broker have committed.";
+        self.counter("corelog_dead_letters_total", help, |core| &core.dead_letters.written);
+        let help =
+            "Share partitions led by this broker that have been unable to write their dead letters for 15 seconds.";
+        self.gauge("corelog_dead_letter_stalled_partitions", help, |core| &core.dead_letters.stalled_partitions);
         let help = "Stored bytes read by the background scrub, which checks for corruption.";
         self.counter("corelog_scrubbed_bytes_total", help, |core| &core.housekeeping.scrubbed_bytes);
         let help = "Offset ranges found corrupt on disk. The server log lists them.";

@@ -16,7 +16,7 @@ use futures_lite::future;
 use crate::broker::Broker;
 use crate::limits;
 use crate::security::listener::Listener;
-use crate::security::sasl::jwks::{Downloader, Jwks};
+use crate::security::sasl::jwks::Jwks;
 use crate::security::sasl::scram;
 use crate::security::scope::Configs;
 
@@ -48,7 +48,7 @@ pub(crate) async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     let mut first_fetches = Vec::new();
     for listener in security.listeners.iter().filter(|listener| jwks(listener).is_some()) {
         let (fetched, first_fetch) = local::oneshot();
-        io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), security.jwks_downloader, fetched));
+        io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), fetched));
         first_fetches.push(first_fetch);
     }
     let deadline = io.now() + limits::JWKS_STARTUP_WAIT;
@@ -141,17 +141,17 @@ fn jwks(listener: &Listener) -> Option<&Jwks> {
     Some(&listener.sasl.as_ref()?.validator.as_ref()?.jwks)
 }
 
-async fn fetch(io: &Io, listener: &Arc<Listener>, downloader: Option<Downloader>) -> Result<(), String> {
+async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
     let listener = listener.clone();
-    io.spawn_blocking(move || jwks(&listener).map_or(Ok(()), |keys| keys.fetch(downloader)))
+    io.spawn_blocking(move || jwks(&listener).map_or(Ok(()), Jwks::fetch))
         .await
         .unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// Task that refreshes a listener's OAuth signing keys, with backoff after failures. Signals `tried` after the first
 /// attempt.
-async fn refresh_keys(io: Io, listener: Arc<Listener>, downloader: Option<Downloader>, tried: local::Sender<()>) {
-    let mut fetched = fetch(&io, &listener, downloader).await;
+async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>) {
+    let mut fetched = fetch(&io, &listener).await;
     tried.send(());
     let (keys, mut failures) = (jwks(&listener).expect("the listener has a JWKS source"), 0);
     let refresh = if keys.is_file() { keys.refresh.min(limits::TLS_RELOAD_INTERVAL) } else { keys.refresh };
@@ -176,7 +176,7 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, downloader: Option<Downlo
                 }
             }
         }
-        fetched = fetch(&io, &listener, downloader).await;
+        fetched = fetch(&io, &listener).await;
     }
 }
 

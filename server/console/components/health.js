@@ -15,8 +15,8 @@ const BEHIND_MS = 12_000;
 const EXPLAIN_EVERY_MS = 60_000;
 const EXPLAIN_TIMEOUT_MS = 60_000;
 
-const hasStorageFault = ({ full_dirs, dirs_at_max_disk, corrupt_ranges, stalled_uploads }) =>
-  full_dirs.length + dirs_at_max_disk.length + corrupt_ranges + stalled_uploads > 0;
+const hasStorageFault = ({ full_dirs, dirs_at_max_disk, corrupt_ranges, stalled_uploads, stalled_dead_letters }) =>
+  full_dirs.length + dirs_at_max_disk.length + corrupt_ranges + stalled_uploads + stalled_dead_letters > 0;
 
 /** A banner with a verdict. It links to `href` unless its tone is ok. */
 export const Verdict = ({ tone, summary, href }) => html`

@@ -77,7 +77,8 @@ function offsetColumns(name, hasNotStarted) {
   function lag({ lag: records, error, lag_from, start, retention_ratio }) {
     const badge = (tone, text) => html`<${Badge} tone=${tone} href=${links.explain('group', name)}>${text}<//> `;
     if (error) return badge('danger', 'Unknown');
-    const isDeleted = lag_from !== null && start !== null && lag_from < start;
+    // A single deleted offset is usually a transaction marker.
+    const isDeleted = lag_from !== null && start !== null && lag_from < start - 1;
     const risk = isDeleted ? badge('danger', 'Records deleted')
       : retention_ratio >= NEAR_DELETION_RATIO && badge('warning', 'Near deletion');
     return html`${risk} ${format.number(records)}`;
@@ -98,8 +99,9 @@ function offsetColumns(name, hasNotStarted) {
   ];
 }
 
-function assignmentText({ assignment }) {
+function assignmentText({ assignment, standby_tasks: standby }) {
   const topics = Object.entries(assignment).map(([topic, partitions]) => `${topic}: ${partitions.join(', ')}`);
+  if (standby.length > 0) topics.push(`standby tasks: ${standby.join(', ')}`);
   return topics.join('; ') || 'None';
 }
 

@@ -12,7 +12,8 @@ use corelog_broker::handlers::api_versions::CORELOG_SOFTWARE_NAME;
 use corelog_broker::security::sasl::Mechanism;
 use corelog_broker::security::sasl::scram::Login;
 use corelog_broker::security::tls::describe_io_error;
-use credentials::client::{Credentials, Password};
+use credentials::client::{Credentials, Password, Sasl};
+use credentials::oauth::TokenSource;
 use engine::metadata::brokers::address;
 use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
@@ -81,7 +82,11 @@ impl Connector for Credentials {
         let transport =
             Transport::new(connect(address, deadline).map_err(failed)?, tls.transpose().map_err(failed)?, deadline);
         let mut connection = Connection::open(address, transport, Tool::CommandLine, None)?;
-        self.sasl.iter().try_for_each(|password| connection.log_in(password, deadline))?;
+        match &self.sasl {
+            Some(Sasl::Password(password)) => connection.log_in(password, deadline)?,
+            Some(Sasl::OAuth(source)) => connection.log_in_with_token(source, deadline)?,
+            None => {}
+        }
         Ok(connection)
     }
 
@@ -268,12 +273,28 @@ impl Connection {
         &self.address
     }
 
+    fn choose_mechanism(&mut self, mechanism: Mechanism, deadline: Instant) -> AdminResult<()> {
+        let handshake = SaslHandshakeRequest { mechanism: mechanism.name().into() };
+        let frame = self.send(ApiKey::SaslHandshake, 1, &handshake, deadline)?;
+        check_error(frame.decode::<SaslHandshakeResponse<'_>>()?.error_code, None)
+    }
+
+    fn log_in_with_token(&mut self, source: &TokenSource, deadline: Instant) -> AdminResult<()> {
+        let failed = |reason| AdminError::new(ErrorKind::Unauthenticated, format!("The login failed: {reason}"));
+        let message = source.first_message().map_err(failed)?;
+        self.choose_mechanism(Mechanism::OAuthBearer, deadline)?;
+        let challenge = self.token(message, deadline)?;
+        let reason = String::from_utf8_lossy(&challenge);
+        match challenge.is_empty() {
+            true => Ok(()),
+            false => Err(failed(format!("the broker rejects the OAuth token ({reason:.200}); its log has the reason"))),
+        }
+    }
+
     fn log_in(&mut self, password: &Password, deadline: Instant) -> AdminResult<()> {
         let Password { scram, user, password, is_token } = password;
         let mechanism = scram.map_or(Mechanism::Plain, Mechanism::Scram);
-        let handshake = SaslHandshakeRequest { mechanism: mechanism.name().into() };
-        let frame = self.send(ApiKey::SaslHandshake, 1, &handshake, deadline)?;
-        check_error(frame.decode::<SaslHandshakeResponse<'_>>()?.error_code, None)?;
+        self.choose_mechanism(mechanism, deadline)?;
         let Mechanism::Scram(mechanism) = mechanism else {
             return self.token(format!("\0{user}\0{password}").into(), deadline).map(drop);
         };

@@ -44,6 +44,8 @@ pub(crate) enum GroupKind {
     Consumer,
     /// KIP-932.
     Share,
+    /// KIP-1071.
+    Streams,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -87,6 +89,8 @@ pub(crate) struct GroupDescription {
     pub protocol_type: String,
     pub assignor: String,
     pub members: Vec<GroupMember>,
+    /// Why a streams group is in the state `NotReady`, as a sentence.
+    pub not_ready_reason: Option<String>,
     /// The partitions that have a committed offset or are assigned to a member, sorted. Measuring the lag adds the
     /// other partitions of the group's topics.
     pub partitions: Vec<GroupPartition>,
@@ -112,6 +116,8 @@ pub(crate) struct GroupMember {
     pub host: String,
     /// The assigned partitions, by topic.
     pub assignment: BTreeMap<String, Vec<i32>>,
+    /// In a streams group, the tasks whose state the member keeps as a standby, as `SUBTOPOLOGY_PARTITION`.
+    pub standby_tasks: Vec<String>,
 }
 
 /// A group's position in one partition. Only Corelog reports `start`, `stable_end`, `age_ms`, `idle_ms` and

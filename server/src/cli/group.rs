@@ -190,7 +190,8 @@ fn headline(group: &GroupDescription) -> String {
         LagTrend::Falling { caught_up_in_ms: None, .. } => "falling".to_owned(),
     }));
     lag.extend((group.not_started > 0).then(|| format!("{} not started", count(group.not_started, "older record"))));
-    escape(&format!("{}  {}  {}  {}", group.name, group.state, count(group.members.len(), "member"), lag.join(", ")))
+    let line = format!("{}  {}  {}  {}", group.name, group.state, count(group.members.len(), "member"), lag.join(", "));
+    group.not_ready_reason.iter().fold(escape(&line), |line, reason| format!("{line}\n{}", escape(reason)))
 }
 
 /// Returns the table of partitions, and a note on deleted records. Each begins with a line break.
@@ -228,12 +229,17 @@ fn render_partitions(group: &GroupDescription) -> String {
 }
 
 fn render_members(group: &GroupDescription) -> String {
+    let has_standbys = group.members.iter().any(|it| !it.standby_tasks.is_empty());
     let rows = group.members.iter().map(|it| {
         let topics = it.assignment.iter().map(|(topic, partitions)| format!("{topic}:{}", output::list(partitions)));
         let assignment = or_dash(topics.reduce(|all, topic| format!("{all} {topic}")));
-        [it.client_id.clone(), it.host.clone(), or_dash(it.instance_id.as_ref()), it.id.to_string(), assignment]
+        let standbys = has_standbys.then(|| or_dash(Some(it.standby_tasks.join(",")).filter(|it| !it.is_empty())));
+        let cells =
+            [it.client_id.clone(), it.host.clone(), or_dash(it.instance_id.as_ref()), it.id.to_string(), assignment];
+        cells.into_iter().chain(standbys)
     });
-    table(["CLIENT", "HOST", "INSTANCE", "MEMBER ID", "PARTITIONS"], rows)
+    let head = ["CLIENT", "HOST", "INSTANCE", "MEMBER ID", "PARTITIONS"];
+    table(head.into_iter().chain(has_standbys.then_some("STANDBY TASKS")), rows)
 }
 
 /// Returns an age in whole seconds or larger units. An estimate begins with `~`.
@@ -247,6 +253,7 @@ fn kind_name(kind: GroupKind) -> &'static str {
         GroupKind::Classic => "classic",
         GroupKind::Consumer => "consumer",
         GroupKind::Share => "share",
+        GroupKind::Streams => "streams",
     }
 }
 

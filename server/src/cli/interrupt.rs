@@ -1,7 +1,7 @@
 //! Lets a command finish its step and clean up after Ctrl-C.
 //!
-//! A thread receives the signals, so that they interrupt no system call of the command. A second signal ends the process
-//! at once.
+//! A thread receives the signals, so that they interrupt no system call of the command. A second signal ends the
+//! process at once.
 #![expect(unsafe_code, reason = "the standard library has no signal masks and no poll")]
 
 use std::io::{self, Read};

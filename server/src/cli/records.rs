@@ -121,7 +121,8 @@ pub struct ConsumeArgs {
     /// The fields that --grep searches. header covers the names and the values of headers
     #[arg(long = "in", value_name = "FIELDS", default_value = "all", requires = "grep")]
     scope: SearchScope,
-    /// Print only the records whose value is JSON with this field, such as user.id=42 or items.0.sku=A1. Can be repeated
+    /// Print only the records whose value is JSON with this field, such as user.id=42 or items.0.sku=A1. Can be
+    /// repeated
     #[arg(long = "where", value_name = "PATH[=TEXT]")]
     fields: Vec<FieldCondition>,
     /// Print only the records with this header. Can be repeated

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use corelog_broker::addresses::{host_and_port, parse_address};
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
+use engine::controller::voters::AUTO_JOIN;
 use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use engine::node::ClusterConfig;
 use tokio::net::TcpSocket;
@@ -28,7 +29,7 @@ impl Serve {
     ) -> Result<(Option<ClusterConfig>, bool), String> {
         let (node_id, roles) = (self.node_id.unwrap_or(1), self.roles.as_deref().map(parse_roles).transpose()?);
         let is_broker = roles.is_none_or(|(is_broker, _)| is_broker);
-        let Some(list) = &self.controllers else {
+        if !self.is_in_cluster() {
             if self.cluster_listen.is_some()
                 || self.cluster_advertise.is_some()
                 || self.controller_listen.is_some()
@@ -47,8 +48,10 @@ impl Serve {
                 ));
             }
             return Ok((None, true));
-        };
-        let mut controllers = parse_controllers(list)?;
+        }
+        let list = self.controllers.as_deref().unwrap_or_default();
+        let mut controllers = self.controllers.as_deref().map(parse_controllers).transpose()?.unwrap_or_default();
+        let bootstrap_servers = self.kraft.bootstrap_servers.clone();
         let has_free_port = |address: &String| host_and_port(address).is_none();
         let is_only_controller = controllers.keys().eq([&node_id]);
         if controllers.values().any(has_free_port) && !is_only_controller {
@@ -71,14 +74,8 @@ impl Serve {
                  that controller and could start a separate cluster. Give every node its own node.id or --node-id."
             ));
         }
-        let auto_joins =
-            configs.get("controller.quorum.auto.join.enable").is_some_and(|it| it.eq_ignore_ascii_case("true"));
-        if auto_joins && listed.is_none() && roles.is_none_or(|(_, is_controller)| is_controller) {
-            return Err(format!(
-                "controller.quorum.auto.join.enable is set, but node {node_id} would not become a voter by itself. \
-                 Remove the setting, start the node, and run `corelog cluster add-controller {node_id}`."
-            ));
-        }
+        let joins_voters = roles.is_some_and(|(_, is_controller)| is_controller)
+            && configs.get(AUTO_JOIN).is_some_and(|it| it.eq_ignore_ascii_case("true"));
         let (listen, default_advertised) = match self.cluster_listen.as_deref().or(listed) {
             Some(address) => (self.resolve(address)?, listed.map(str::to_owned)),
             None => {
@@ -127,7 +124,15 @@ impl Serve {
             ));
         }
         Ok((
-            Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
+            Some(ClusterConfig {
+                controllers,
+                bootstrap_servers,
+                joins_voters,
+                listen,
+                trust: Default::default(),
+                endpoints,
+                controller_endpoint,
+            }),
             is_broker,
         ))
     }
@@ -142,7 +147,8 @@ impl Serve {
     ) -> Option<(SocketAddr, String)> {
         let name = self.kraft.inter_broker_listener.as_deref()?;
         let listener = listeners.iter().find(|it| it.name() == name).or(listeners.first())?;
-        let of_controllers = controllers.values().filter_map(|address| Some(host_and_port(address)?.1));
+        let addresses = controllers.values().chain(&self.kraft.bootstrap_servers);
+        let of_controllers = addresses.filter_map(|address| Some(host_and_port(address)?.1));
         let used: Vec<u16> = listeners.iter().map(|it| it.address.port()).chain(of_controllers).collect();
         let own = listener.address.port();
         let first = own.checked_add(INTER_NODE_PORT_OFFSET).unwrap_or_else(|| own - INTER_NODE_PORT_OFFSET);
@@ -152,10 +158,11 @@ impl Serve {
     }
 }
 
-/// Replaces port 0 in `address` with a free port, because a cluster node advertises its ports before it listens on them.
+/// Replaces port 0 in `address` with a free port, because a cluster node advertises its ports before it listens on
+/// them.
 ///
-/// A socket stays bound to the port for the life of the process, so the kernel picks it for no other socket. That socket
-/// never listens and has SO_REUSEADDR, so the node's own listener can bind the port too.
+/// A socket stays bound to the port for the life of the process, so the kernel picks it for no other socket. That
+/// socket never listens and has SO_REUSEADDR, so the node's own listener can bind the port too.
 pub(super) fn reserve_port(address: SocketAddr) -> Result<SocketAddr, String> {
     let reserve = |address: SocketAddr| {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -186,7 +193,7 @@ pub(super) fn parse_roles(text: &str) -> Result<(bool, bool), String> {
 
 /// Parses `--controllers` into addresses by node id. Host names are resolved later, because the other nodes may not be
 /// in DNS yet.
-fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
+pub(super) fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
     let mut controllers = BTreeMap::new();
     let has_host = |(host, _): &(&str, u16)| !host.is_empty();
     for item in text.split(',').map(str::trim) {

@@ -13,7 +13,7 @@ use corelog_broker::security::scope::Configs;
 use corelog_broker::security::stores::{read_file, read_text};
 use credentials::properties;
 
-use super::names;
+use super::{format_options, names};
 
 const PREFIX: &str = "KAFKA_";
 /// The file that the variables extend.
@@ -45,6 +45,8 @@ pub(super) struct ContainerSettings {
     settings: Configs,
     /// The names of the variables that have no effect.
     ignored: Vec<String>,
+    /// The value of [`format_options::VARIABLE`].
+    pub format_arguments: Option<String>,
 }
 
 impl ContainerSettings {
@@ -63,6 +65,7 @@ impl ContainerSettings {
         let mut take = |name: &str| variables.remove(name).filter(|value| !value.is_empty());
         settings.extend(take("CLUSTER_ID").map(|id| ("cluster-id".to_owned(), id)));
         settings.extend(take("KAFKA_LOG4J_ROOT_LOGLEVEL").map(|level| ("log-level".to_owned(), log_level(&level))));
+        let format_arguments = take(format_options::VARIABLE);
         let secrets: Vec<_> = SECRET_VARIABLES
             .into_iter()
             .filter_map(|(variable, name)| Some((variable, name, take(variable)?)))
@@ -94,7 +97,7 @@ impl ContainerSettings {
         if !advertised.is_empty() && settings.get("listeners").is_none_or(String::is_empty) {
             settings.insert("listeners".to_owned(), on_all_addresses(&advertised));
         }
-        let mut container = ContainerSettings { settings, ignored };
+        let mut container = ContainerSettings { settings, ignored, format_arguments };
         if !container.has_data_dir() {
             let volume = DEFAULT_DATA_DIRS.into_iter().map(|dir| root.join(dir)).find(|dir| dir.is_dir());
             container.settings.extend(volume.map(|dir| ("log.dirs".to_owned(), dir.display().to_string())));
@@ -126,11 +129,12 @@ impl ContainerSettings {
     }
 }
 
-/// Selects `CLUSTER_ID` and the `KAFKA_*` variables, except `KAFKA_OPTS`, which is read outside the image too.
+/// Selects the variables of Kafka's image, except `KAFKA_OPTS`, which is read outside the image too.
 fn relevant_variables(all: &[(OsString, OsString)]) -> Result<BTreeMap<String, String>, String> {
     let mut variables = BTreeMap::new();
     for (name, value) in all.iter().filter_map(|(name, value)| Some((name.to_str()?, value))) {
-        if name == "CLUSTER_ID" || name.starts_with(PREFIX) && name != "KAFKA_OPTS" {
+        if name == "CLUSTER_ID" || name == format_options::VARIABLE || name.starts_with(PREFIX) && name != "KAFKA_OPTS"
+        {
             let value = value.to_str().ok_or_else(|| format!("The environment variable {name} is not UTF-8."))?;
             variables.insert(name.to_owned(), value.to_owned());
         }

@@ -7,15 +7,18 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use corelog_broker::addresses::host_and_port;
 use corelog_broker::security::controller_listener::ControllerListener;
 use corelog_broker::security::listener::Protocol;
 use corelog_broker::security::scope::Configs;
+use engine::metadata::MetadataRecord;
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::listener_prefix;
 use engine::metadata::configs::config_docs;
+use engine::node::kafka_storage::FormatOptions;
 
 use super::listeners::{bindable, protocol_of, split};
-use super::{Serve, fill};
+use super::{Serve, fill, format_options};
 
 const VOTERS: &str = "controller.quorum.voters";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
@@ -45,6 +48,10 @@ pub(super) struct KraftSettings {
     pub wants_secure_nodes: bool,
     /// Whether the client listeners come from the setting `listeners` rather than from `--listen`.
     pub has_kafka_listeners: bool,
+    /// The entries of `controller.quorum.bootstrap.servers`, except those that are certain to be this node.
+    pub bootstrap_servers: Vec<String>,
+    /// The SCRAM users of `kafka-storage.sh format --add-scram`.
+    pub initial_records: Vec<MetadataRecord>,
 }
 
 impl Serve {
@@ -84,16 +91,10 @@ impl Serve {
         }
         let listen = listen.map(|address| bindable(address.strip_prefix("0.0.0.0").unwrap_or(&address)));
 
-        let voters = file.get(VOTERS).filter(|voters| !voters.is_empty()).cloned();
-        if self.controllers.is_none() {
-            check_quorum(file, voters.as_deref(), |server| is_own(server, listen.as_deref(), advertise.as_deref()))?;
-        }
-        file.remove(VOTERS);
-        file.remove(BOOTSTRAP_SERVERS);
-        fill(&mut self.controllers, voters);
+        self.find_quorum(file, listen.as_deref(), advertise.as_deref())?;
         let inter_broker =
             ["inter.broker.listener.name", "security.inter.broker.protocol"].map(|name| file.remove(name));
-        if self.controllers.is_none() {
+        if !self.is_in_cluster() {
             if let Some(address) = listen {
                 tracing::warn!(
                     "the controller listener at {address} has no effect, because this node runs alone; to let other \
@@ -121,6 +122,71 @@ impl Serve {
         fill(&mut self.cluster_advertise, advertise);
         Ok(())
     }
+
+    /// Returns true unless the node runs alone.
+    pub(super) fn is_in_cluster(&self) -> bool {
+        self.controllers.is_some() || !self.kraft.bootstrap_servers.is_empty()
+    }
+
+    /// Takes the initial voters and the bootstrap servers from `file` and from the options of `kafka-storage.sh
+    /// format`. `listen` and `advertise` are the addresses of the controller listener.
+    ///
+    /// A node whose file is meant for a cluster must never run alone, because it would accept writes beside that
+    /// cluster.
+    fn find_quorum(&mut self, file: &mut Configs, listen: Option<&str>, advertise: Option<&str>) -> Result<(), String> {
+        // An empty value counts too: it is usually a template variable that was not set.
+        let implies_cluster = |name: &&String| *name == "zookeeper.connect" || name.starts_with("controller.quorum.");
+        let cluster_setting = file.keys().find(implies_cluster).cloned();
+        fill(&mut self.controllers, file.remove(VOTERS).filter(|voters| !voters.is_empty()));
+        let servers = file.remove(BOOTSTRAP_SERVERS).unwrap_or_default();
+        let servers = Vec::from_iter(servers.split(',').map(str::trim).filter(|server| !server.is_empty()));
+        if let Some(server) = servers.iter().find(|server| host_and_port(server).is_none()) {
+            return Err(format!("\"{server}\" in {BOOTSTRAP_SERVERS} is not HOST:PORT."));
+        }
+        let (own, others): (Vec<&str>, Vec<&str>) =
+            servers.iter().partition(|server| is_own(server, listen, advertise));
+        let id =
+            self.node_id.or(file.get("node.id").or(file.get("broker.id")).and_then(|id| id.parse().ok())).unwrap_or(1);
+        let itself = advertise.or(own.first().copied()).or(listen).map(|address| (id, address.to_owned()));
+        let formatted = match self.container.as_ref().and_then(|it| it.format_arguments.as_deref()) {
+            Some(arguments) => Some(format_options::parse(arguments, itself.clone())?),
+            None => format_options::read(self.data_dir.iter().chain(&self.kraft.metadata_dir))?,
+        };
+        let is_formatted = formatted.is_some();
+        let FormatOptions { mut voters, users } = formatted.unwrap_or_default();
+        self.kraft.initial_records = users;
+        self.kraft.bootstrap_servers = others.iter().map(|server| (*server).to_owned()).collect();
+        if self.controllers.is_some() {
+            return Ok(());
+        }
+        if servers.is_empty() && voters.is_empty() {
+            return cluster_setting.map_or(Ok(()), |name| {
+                Err(format!(
+                    "The setting {name} implies a cluster, but no controllers are configured. To form a cluster, set \
+                     {VOTERS} or {BOOTSTRAP_SERVERS} on every node. To run a single node, remove the setting."
+                ))
+            });
+        }
+        if others.is_empty() && voters.keys().all(|voter| *voter == id) {
+            // Kafka's stock file, with `localhost`, describes a node that no other machine can join.
+            let is_private =
+                |server: &&str| server.starts_with("localhost:") || !is_formatted && server.starts_with("127.0.0.1:");
+            let expects_others = !own.iter().all(is_private);
+            if !expects_others && self.roles.as_deref().is_none_or(|roles| roles.contains("broker")) {
+                return Ok(());
+            }
+            if is_formatted && voters.is_empty() {
+                return Err(format!(
+                    "This controller was formatted without initial controllers, but {BOOTSTRAP_SERVERS} names no other \
+                     node that it could join. Add the other controllers, or format the node with --standalone."
+                ));
+            }
+            voters = itself.into_iter().collect();
+        }
+        let voters = Vec::from_iter(voters.iter().map(|(id, address)| format!("{id}@{address}")));
+        self.controllers = (!voters.is_empty()).then(|| voters.join(","));
+        Ok(())
+    }
 }
 
 /// Removes the listeners with one of `names` from the list in the setting `key`. Returns the address of the one with
@@ -136,7 +202,8 @@ fn take_controller_listener(file: &mut Configs, key: &str, names: &[&str]) -> Op
 /// Copies the TLS settings of the listener `name` to the inter-node listener, except those that it sets itself. The
 /// settings of one store are inherited together or not at all.
 ///
-/// `configs` must be complete. Without the controller listener's trust store, the clients' CAs would identify the nodes.
+/// `configs` must be complete. Without the controller listener's trust store, the clients' CAs would identify the
+/// nodes.
 pub(super) fn inherit_tls_settings(name: &str, configs: &mut Configs) {
     let (from, to) = (listener_prefix(name), listener_prefix(CLUSTER_LISTENER));
     let is_overridden = |name: &str| {
@@ -153,39 +220,6 @@ pub(super) fn inherit_tls_settings(name: &str, configs: &mut Configs) {
     });
     let inherited = Vec::from_iter(inherited);
     configs.extend(inherited);
-}
-
-/// Checks that a `server.properties` file meant for a cluster lists the controllers. `voters` is the value of
-/// `controller.quorum.voters`.
-///
-/// Corelog cannot join a cluster through other settings, such as `controller.quorum.bootstrap.servers`. Without this
-/// check, the node would form a separate cluster and accept writes.
-fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
-    const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
-                          --controllers) on every node. To run a single node, remove the setting.";
-    // Bootstrap needs every listed voter, so with several voters no node can start a cluster by itself.
-    if voters.is_some_and(|voters| voters.contains(',')) {
-        return Ok(());
-    }
-    let voter = voters.and_then(|voter| voter.split_once('@')).map(|(_, address)| address.trim());
-    let servers = file.get(BOOTSTRAP_SERVERS).into_iter().flat_map(|list| list.split(','));
-    let servers: Vec<&str> = servers.map(str::trim).filter(|server| !server.is_empty()).collect();
-    if servers.len() > 1 || servers.iter().any(|server| Some(*server) != voter && !is_own(server)) {
-        return Err(format!(
-            "{BOOTSTRAP_SERVERS}={} appears to name another node, but Corelog cannot join a cluster through this \
-             setting. {REMEDY}",
-            servers.join(",")
-        ));
-    }
-    if voters.is_some() || !servers.is_empty() {
-        return Ok(());
-    }
-    let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
-    // An empty value counts too: it is usually a template variable that was not set.
-    match file.keys().find(|name| implies_cluster(name)) {
-        Some(name) => Err(format!("The setting {name} implies a cluster, but no controllers are configured. {REMEDY}")),
-        None => Ok(()),
-    }
 }
 
 /// Returns true if the address `server` is certain to refer to this node's controller listener. `listen` and

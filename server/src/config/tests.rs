@@ -183,7 +183,7 @@ fn reads_unmodified_server_properties() {
     let node = read("controller.quorum.voters=1@a:9093,2@b:9093").expect("the two-node file is valid");
     assert!(node.security.wants_secure_nodes && node.cluster.is_some_and(|cluster| cluster.listen.port() == 9093));
     for (line, remedy) in [
-        ("controller.quorum.bootstrap.servers=a:9093,b:9093", "controller.quorum.voters"),
+        ("controller.quorum.bootstrap.servers=a:9093,b", "not HOST:PORT"),
         ("create.topic.policy.class.name=com.example.Mine", "not supported"),
         ("listener.name.out.ssl.engine.factory.class=com.example.Mine", "not supported"),
         ("ssl.key.password=${file:/secrets:key}", "config provider"),
@@ -202,8 +202,8 @@ fn node_on(host: &str, extra: &str) -> Result<Settings, String> {
 }
 
 #[test]
-fn only_the_node_named_by_the_bootstrap_servers_starts_without_voters() {
-    for (host, servers, starts) in [
+fn only_the_sole_bootstrap_server_forms_a_cluster_by_itself() {
+    for (host, servers, is_voter) in [
         ("127.0.0.11", "127.0.0.11:9093", true),
         ("127.0.0.12", "127.0.0.11:9093", false),
         ("127.0.0.13", "127.0.0.11:9093", false),
@@ -216,22 +216,20 @@ fn only_the_node_named_by_the_bootstrap_servers_starts_without_voters() {
         ("", "127.0.0.11:9093\nadvertised.listeners=CONTROLLER://127.0.0.12:9093", false),
         ("", "127.0.0.1:9093\nadvertised.listeners=CONTROLLER://localhost:9093", true),
     ] {
-        match node_on(host, &format!("controller.quorum.bootstrap.servers={servers}")) {
-            Ok(node) => assert!(starts && node.cluster.is_none(), "{host} {servers}"),
-            Err(error) => assert!(!starts && error.contains("controller.quorum.voters"), "{host}: {error}"),
-        }
+        let node = node_on(host, &format!("controller.quorum.bootstrap.servers={servers}")).expect(servers);
+        let is_local = servers.contains("localhost");
+        assert_eq!(node.cluster.is_none(), is_local, "{host} {servers}");
+        assert!(node.cluster.is_none_or(|it| it.controllers.len() == usize::from(is_voter)), "{host} {servers}");
     }
 }
 
 #[test]
 fn settings_that_imply_other_nodes_never_start_a_separate_cluster() {
     for extra in [
-        "process.roles=controller\nlisteners=CONTROLLER://:9093\ncontroller.quorum.bootstrap.servers=localhost:9093",
         "process.roles=broker",
         "zookeeper.connect=zk:2181",
         "controller.quorum.voters=",
         "controller.quorum.auto.join.enable=true",
-        "controller.quorum.voters=1@127.0.0.1:9093\ncontroller.quorum.bootstrap.servers=192.0.2.1:9093",
     ] {
         assert!(node_on("127.0.0.1", extra).expect_err(extra).contains("controller.quorum.voters"), "{extra}");
     }

@@ -349,7 +349,7 @@ fn first_node_with_empty_disk_does_not_bootstrap_again() {
     cluster.produce(0, b"first");
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
-    cluster.await_log(0, "add the other voters before the next restart");
+    cluster.await_log(0, "Add the other voters to --controllers");
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
     cluster.start(0, &[]);

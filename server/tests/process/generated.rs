@@ -1,14 +1,14 @@
 //! Sends generated requests of every API to a real broker, and checks what each costs.
 //!
-//! The requests combine long strings, long arrays, repeated elements, and state that earlier requests have stored. After
-//! each request and each restart, the test compares the bytes that the broker's allocator has handed out with the bytes
-//! that are charged to the memory budget. It also limits the resident size, the bytes written, and the CPU time between
-//! two yields.
+//! The requests combine long strings, long arrays, repeated elements, and state that earlier requests have stored.
+//! After each request and each restart, the test compares the bytes that the broker's allocator has handed out with the
+//! bytes that are charged to the memory budget. It also limits the resident size, the bytes written, and the CPU time
+//! between two yields.
 //!
 //! A *round* starts with an empty data directory and restarts the broker several times. An *episode* is a sequence of
 //! requests that share their names. `REQUESTS` sets the number of requests, and `SEED` the seed of the first round.
-//! `APIS` lists parts of API names, such as `Acl,Config`, and leaves out the other APIs. The broker runs in real time, so
-//! a seed repeats a round only approximately.
+//! `APIS` lists parts of API names, such as `Acl,Config`, and leaves out the other APIs. The broker runs in real time,
+//! so a seed repeats a round only approximately.
 
 mod codec;
 mod node;
@@ -42,7 +42,7 @@ const RESTARTS_PER_ROUND: u64 = 3;
 const CONCURRENT_CONNECTIONS: usize = 24;
 
 /// The requests that begin an episode, in order, and the requests from which the rest of it is chosen.
-const SCRIPTS: [(&[ApiKey], &[ApiKey]); 8] = {
+const SCRIPTS: [(&[ApiKey], &[ApiKey]); 9] = {
     use ApiKey::*;
     [
         (&[JoinGroup, SyncGroup], &[ConsumerGroupHeartbeat, JoinGroup, OffsetCommit, DescribeGroups, Heartbeat]),
@@ -50,6 +50,7 @@ const SCRIPTS: [(&[ApiKey], &[ApiKey]); 8] = {
             &[ConsumerGroupHeartbeat],
             &[ConsumerGroupHeartbeat, JoinGroup, OffsetCommit, ConsumerGroupDescribe, LeaveGroup, CorelogLag],
         ),
+        (&[StreamsGroupHeartbeat], &[StreamsGroupHeartbeat, StreamsGroupDescribe, OffsetCommit, JoinGroup, CorelogLag]),
         (&[OffsetCommit], &[OffsetCommit, OffsetFetch, OffsetDelete, DeleteGroups, ListGroups, CorelogLag]),
         (
             &[Produce, ShareGroupHeartbeat, ShareGroupHeartbeat, ShareFetch],
@@ -145,7 +146,13 @@ impl Generator {
         let mut apis = first.to_vec();
         apis.extend((0..rng.between(2, 6)).map(|_| *rng.pick(others)));
         for (position, api) in apis.into_iter().enumerate() {
-            let joins = matches!(api, ApiKey::JoinGroup | ApiKey::ConsumerGroupHeartbeat | ApiKey::ShareGroupHeartbeat);
+            let joins = matches!(
+                api,
+                ApiKey::JoinGroup
+                    | ApiKey::ConsumerGroupHeartbeat
+                    | ApiKey::ShareGroupHeartbeat
+                    | ApiKey::StreamsGroupHeartbeat
+            );
             if joins && position >= first.len() && !rng.one_in(3) {
                 episode.change_member();
             }

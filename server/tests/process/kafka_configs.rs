@@ -8,21 +8,23 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
 use engine::protocol::messages::api_versions::ApiVersionsRequest;
 use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 
 use crate::broker::{Folder, await_some, listening};
+use crate::cli::Cli;
 use crate::client::{Client, TOPIC};
 
 /// Not the canonical encoding of a UUID, like many ids in published examples.
 const CLUSTER_ID: &str = "Q29tcG9zZVNhbXBsZTAwMk";
 /// The directory that stands for a node's own files in the samples.
 const SAMPLE_DIR: &str = "/var/lib/kafka";
-/// The files besides `meta.properties` that `kafka-storage.sh format` writes, depending on its version and options.
-const FORMATTED_FILES: [&str; 2] =
-    ["bootstrap.checkpoint", "__cluster_metadata-0/00000000000000000000-0000000000.checkpoint"];
+/// The file besides `meta.properties` that `kafka-storage.sh format --no-initial-controllers` writes, and its contents.
+const CHECKPOINT: &str = "data/__cluster_metadata-0/00000000000000000000-0000000000.checkpoint";
+const CHECKPOINT_BYTES: &[u8] = include_bytes!("../fixtures/kafka-configs/no-initial-controllers.checkpoint");
 
 fn sample(name: &str) -> String {
     fs::read_to_string(format!("{}/tests/fixtures/kafka-configs/{name}", env!("CARGO_MANIFEST_DIR"))).expect(name)
@@ -70,7 +72,7 @@ impl Nodes {
         self.folder.path(&id.to_string()).join(name)
     }
 
-    fn write(&self, id: u8, name: &str, text: &str) {
+    fn write(&self, id: u8, name: &str, text: &(impl AsRef<[u8]> + ?Sized)) {
         fs::create_dir_all(self.path(id, name).parent().unwrap()).unwrap();
         fs::write(self.path(id, name), text).unwrap();
     }
@@ -107,7 +109,7 @@ impl Nodes {
         let ids =
             format!("node.id={node_id}\ndirectory.id=directory{id}AAAAAAAAAAAA\nversion=1\ncluster.id={cluster_id}");
         self.write(id, "data/meta.properties", &format!("#\n#Mon Jan 05 10:00:00 UTC 2026\n{ids}\n"));
-        FORMATTED_FILES.iter().for_each(|name| self.write(id, &format!("data/{name}"), name));
+        self.write(id, CHECKPOINT, CHECKPOINT_BYTES);
     }
 
     /// Replaces the hosts and ports of a sample with this test's own.
@@ -217,6 +219,17 @@ impl Nodes {
         isr
     }
 
+    /// Waits until node `id` reports exactly these nodes as voters that have their vote.
+    fn await_voters(&self, id: u8, expected: &[i64]) {
+        await_some(&format!("the voters {expected:?}"), || {
+            let status = Cli::new(self.address(id, 9092)).run("cluster status --json").stdout;
+            let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+            let voters =
+                status["nodes"].as_array()?.iter().filter(|it| it["roles"].to_string().contains("\"controller\""));
+            voters.filter_map(|it| it["id"].as_i64()).eq(expected.iter().copied()).then_some(())
+        });
+    }
+
     fn broker_config(&self, id: u8, name: &str) -> String {
         let resource = DescribeConfigsResource {
             resource_type: 4,
@@ -235,7 +248,7 @@ impl Nodes {
         for line in ["version=1", &format!("node.id={id}"), &format!("cluster.id={CLUSTER_ID}"), &directory] {
             assert!(text.lines().any(|it| it == line), "{line} is missing: {text}");
         }
-        FORMATTED_FILES.iter().for_each(|name| assert_eq!(self.read(id, &format!("data/{name}")), *name));
+        assert_eq!(fs::read(self.path(id, CHECKPOINT)).unwrap(), CHECKPOINT_BYTES);
         assert!(!self.log(id).contains("corrupt and") && !self.log(id).contains("__cluster_metadata"));
     }
 }
@@ -254,6 +267,8 @@ fn samples_are_valid_as_they_are_or_with_insecure_alone() {
         (4, "bitnami-broker.properties", true),
         (1, "confluent-combined.properties", true),
         (1, "compose-combined.env", true),
+        (1, "stock-controller.properties", true),
+        (2, "stock-broker.properties", false),
         (4, "compose-tls-broker.env", true),
     ] {
         nodes.provision(id, "events-kafka");
@@ -262,10 +277,6 @@ fn samples_are_valid_as_they_are_or_with_insecure_alone() {
             Err(log) => assert!(needs_insecure && log.contains("accept the risk with --insecure"), "{name}: {log}"),
         }
         nodes.check(id, &sample(name), &["--insecure"]).unwrap_or_else(|log| panic!("{name}: {log}"));
-    }
-    for name in ["stock-controller.properties", "stock-broker.properties"] {
-        let log = nodes.check(1, &sample(name), &["--insecure"]).expect_err(name);
-        assert!(log.contains("controller.quorum.voters"), "{name}: {log}");
     }
 }
 
@@ -314,6 +325,55 @@ fn dedicated_controllers_and_brokers_start_from_formatted_directories() {
     nodes.await_ready(5);
     assert_eq!(nodes.cluster_id(5), CLUSTER_ID);
     (1..=6).for_each(|id| nodes.assert_formatted_files_are_kept(id));
+}
+
+#[test]
+fn initial_controllers_form_a_cluster_that_a_formatted_controller_joins() {
+    let mut nodes = Nodes::new(13);
+    let variables = sample("compose-dynamic.env");
+    (1..=3).for_each(|id| nodes.start(id, &variables));
+    (1..=3).for_each(|id| nodes.await_ready(id));
+    assert_eq!((nodes.cluster_id(2), nodes.replicate(2)), (CLUSTER_ID.to_owned(), vec![1, 2, 3]));
+
+    nodes.format(4, 4, CLUSTER_ID);
+    let file = "process.roles=controller\nnode.id=4\ncontroller.listener.names=C\nlisteners=C://:9093\nlog.dirs=data\n\
+                controller.quorum.bootstrap.servers=node-9.example.org:9093,node-2.example.org:9093";
+    nodes.start(4, file);
+    let listener =
+        Listener { name: "C".into(), host: nodes.ip(4).to_string().into(), port: nodes.address(4, 9093).port() };
+    let request = AddRaftVoterRequest {
+        cluster_id: Some(CLUSTER_ID.into()),
+        voter_id: 4,
+        voter_directory_id: "directory4AAAAAAAAAAAA".parse().unwrap(),
+        listeners: vec![listener],
+        timeout_ms: 10_000,
+        ..Default::default()
+    };
+    await_some("the vote", || nodes.client(1).request(&request, 0, |it| it.error_code).ok().filter(|code| *code == 0));
+    nodes.await_voters(1, &[1, 2, 3, 4]);
+}
+
+#[test]
+fn controllers_join_a_standalone_node_by_themselves_and_it_does_not_start_a_second_cluster() {
+    let mut nodes = Nodes::new(14);
+    let variables = |arguments: &str| {
+        let more = "KAFKA_CONTROLLER_QUORUM_AUTO_JOIN_ENABLE=true";
+        format!("{}{more}\nSTORAGE_FORMAT_ARGS={arguments}", sample("compose-dynamic.env"))
+    };
+    let standalone = variables("--standalone --add-scram SCRAM-SHA-256=[name=ada,password=secret]");
+    nodes.start(1, &standalone);
+    (2..=3).for_each(|id| nodes.start(id, &variables("--no-initial-controllers")));
+    (1..=3).for_each(|id| nodes.await_ready(id));
+    nodes.await_voters(2, &[1, 2, 3]);
+    assert_eq!(nodes.replicate(1), [1, 2, 3]);
+    assert!(Cli::new(nodes.address(3, 9092)).ok("user list").contains("ada"));
+
+    nodes.kill(1);
+    fs::remove_dir_all(nodes.path(1, "data")).unwrap();
+    nodes.start(1, &standalone);
+    nodes.await_ready(1);
+    nodes.await_voters(1, &[1, 2, 3]);
+    assert_eq!(nodes.replicate(1), [1, 2, 3]);
 }
 
 #[test]

@@ -121,6 +121,63 @@ fn oauth_audience_and_issuer_are_verified_unless_waived() {
     }
 }
 
+/// Serves `token` to the client `app` with the secret `right` and the scope `kafka`. Returns the URL.
+#[expect(clippy::disallowed_methods, reason = "the provider is not part of the broker")]
+fn start_provider(token: String) -> String {
+    use std::io::{Read, Write};
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let url = format!("http://{}/token", listener.local_addr().expect("the socket is bound"));
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = Vec::new();
+            let mut byte = [0];
+            while !request.ends_with(b"grant_type=client_credentials&scope=kafka")
+                && stream.read_exact(&mut byte).is_ok()
+            {
+                request.extend(byte);
+            }
+            let (status, body) = match String::from_utf8_lossy(&request).contains("Basic YXBwOnJpZ2h0\r\n") {
+                true => ("200 OK", json!({ "access_token": token, "expires_in": 300 })),
+                false => ("401 Unauthorized", json!({ "error": "invalid_client" })),
+            };
+            drop(write!(stream, "HTTP/1.0 {status}\r\n\r\n{body}"));
+        }
+    });
+    url
+}
+
+#[test]
+fn the_command_line_logs_in_with_client_credentials() {
+    use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
+    let folder = Folder::new("sasl-client-credentials");
+    let key = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("the seed has 32 bytes");
+    let encode = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
+    let jwks = json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": encode(key.public_key().as_ref()) }] });
+    write_file(&folder, "jwks.json", &jwks.to_string());
+    let properties = "sasl.enabled.mechanisms=OAUTHBEARER\nsasl.oauthbearer.jwks.endpoint.url=file:jwks.json\n\
+                      sasl.oauthbearer.expected.audience=ours\nsasl.oauthbearer.expected.issuer=ours\n";
+    let broker = start(&folder, "", properties).expect("the broker starts");
+    let run = |audience: &str, secret: &str| {
+        let claims = json!({ "sub": "app", "aud": audience, "iss": "ours", "iat": 1, "exp": 1u64 << 33 }).to_string();
+        let signed = format!("{}.{}", encode(br#"{"alg":"EdDSA"}"#), encode(claims.as_bytes()));
+        let url = start_provider(format!("{signed}.{}", encode(key.sign(signed.as_bytes()).as_ref())));
+        let settings = format!(
+            "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=OAUTHBEARER\nsasl.oauthbearer.token.endpoint.url={url}\n\
+             sasl.oauthbearer.scope=kafka\nsasl.jaas.config=OAuthBearerLoginModule required clientId=app clientSecret={secret};"
+        );
+        write_file(&folder, "client.properties", &settings);
+        let file = folder.path("client.properties").display().to_string();
+        crate::cli::Cli::new(broker.address).with(&["--command-config", &file]).run("topic create t")
+    };
+    for (audience, secret, reason) in
+        [("ours", "guess", "401 Unauthorized (invalid_client)"), ("other", "right", "rejects")]
+    {
+        let stderr = run(audience, secret).stderr;
+        assert!(stderr.contains(reason) && !stderr.contains(secret), "{stderr}");
+    }
+    run("ours", "right").expect_status(0);
+}
+
 #[test]
 fn a_request_instead_of_the_token_gets_illegal_sasl_state() {
     fn check<'a, R: Request<'a>>(broker: &Broker, request: &R, version: i16, code: fn(R::Response<'_>) -> i16) {

@@ -106,6 +106,8 @@ impl Cluster {
             let endpoints = vec![endpoint(broker.protocol().name(), PORT), endpoint(CLUSTER_LISTENER, PORT + 1)];
             broker.cluster.replace(Some(ClusterConfig {
                 controllers: listed.clone().collect(),
+                bootstrap_servers: Vec::new(),
+                joins_voters: false,
                 listen: cluster_address(broker),
                 trust: Default::default(),
                 endpoints,
@@ -261,6 +263,7 @@ impl Broker {
             retired_dirs: 0,
             metadata_dir: None,
             cluster_id: None,
+            initial_records: Vec::new(),
             journal_location: self.journal_location(),
             deletion_step_bytes: self.deletion_step_bytes.get(),
             node_id: self.node_id,

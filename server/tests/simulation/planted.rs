@@ -69,6 +69,7 @@ fn symptom(bug: Option<Bug>) -> &'static str {
         Some(Bug::CommitsUnlistedTransaction) => "uncommitted record",
         Some(Bug::PlanIgnoresDiskOverhead | Bug::RestoreInheritsRetention) => "lost record",
         Some(Bug::AddedSharePartitionStartsAtEnd | Bug::ShareStartOnlyInMemory) => "never received",
+        Some(Bug::ArchivesAfterFailedDeadLetter) => "no dead letter",
         Some(Bug::SlowConsumerMissesBlock) => "the slow consumer is stuck",
         _ => "",
     }

@@ -193,6 +193,12 @@ fn broker_options(rng: &mut TestRng) -> BrokerOptions {
         ("group.share.min.record.lock.duration.ms", "1000"),
         ("group.share.record.lock.duration.ms", &lock_ms),
         ("group.share.delivery.count.limit", "10"),
+        ("group.streams.assignment.interval.ms", "150"),
+        ("group.streams.heartbeat.interval.ms", "100"),
+        ("group.streams.initial.rebalance.delay.ms", "100"),
+        ("group.streams.min.heartbeat.interval.ms", "100"),
+        ("group.streams.min.session.timeout.ms", "200"),
+        ("group.streams.session.timeout.ms", &session_ms),
         // Clocks may jump by a year.
         ("offsets.retention.minutes", "2147483647"),
     ];

@@ -331,7 +331,9 @@ fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     });
     settle(cluster, swarm)?;
     cluster.world.run_for(STATE_EXPIRY);
-    let leaked = cluster.non_log_memory();
+    // The cache of segment indexes may still serve the internal topics.
+    let mut leaked = cluster.non_log_memory();
+    leaked.retain(|(class, _)| *class != engine::memory::Class::Indexes);
     if !leaked.is_empty() {
         return Err(format!("memory is still in use after all state has expired: {leaked:?}"));
     }
@@ -344,9 +346,9 @@ fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     });
     settle(cluster, swarm)?;
     cluster.world.run_for(SETTLE_TIME);
-    match cluster.tail_bytes() {
-        0 => Ok(()),
-        bytes => Err(format!("{bytes} bytes of deleted topics are still cached")),
+    match (cluster.tail_bytes(), cluster.non_log_memory()) {
+        (0, other) if other.is_empty() => Ok(()),
+        (bytes, other) => Err(format!("{bytes} bytes of deleted topics are still cached, besides {other:?}")),
     }
 }
 

@@ -11,6 +11,7 @@ use super::{Context, remote, topics};
 use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
+use crate::metadata::cordon::{self, CORDONED_LOG_DIRS};
 use crate::metadata::features;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
@@ -100,6 +101,12 @@ fn records(
     let configs = new_configs(&target)?;
     target.check_min_isr_retained(&configs)?;
     target.check(&configs)?;
+    if let (TargetKind::Broker(Some(id)), Some(list)) = (&target.kind, configs.get(CORDONED_LOG_DIRS))
+        && target.current.get(CORDONED_LOG_DIRS) != Some(list)
+    {
+        let dirs = context.image.brokers.get(id).map_or(&[][..], |broker| &broker.log_dirs);
+        cordon::check(list, dirs).map_err(|reason| ApiError::new(ErrorCode::InvalidRequest, reason))?;
+    }
     let removed = target.current.keys().filter(|name| !configs.contains_key(*name));
     let mut records: Vec<_> = removed.map(|name| target.record(name, None)).collect();
     for (name, value) in configs.iter().filter(|(name, value)| target.current.get(*name) != Some(*value)) {

@@ -236,7 +236,7 @@ pub(super) fn reassign(
         Some(replicas) => {
             check_replicas(image, replicas)?;
             let is_new = |broker: &&i32| !state.replicas.contains(broker) || state.removing.contains(broker);
-            replicas.iter().filter(is_new).try_for_each(|broker| placement::check_not_drained(image, *broker))?;
+            replicas.iter().filter(is_new).try_for_each(|broker| placement::check_accepts_replicas(image, *broker))?;
             let factor = state.replicas.len() - state.removing.len();
             if !may_change_factor && replicas.len() != factor {
                 let reason = format!("The replication factor is changed from {factor} to {}", replicas.len());

@@ -8,8 +8,8 @@ use super::Context;
 use super::request::truncate_name;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::features::{
-    CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, SHARE_VERSION, STREAMS_VERSION,
-    find, level, max_version_of, version,
+    CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, find, level, max_version_of,
+    version,
 };
 use crate::metadata::image::MetadataImage;
 use crate::metadata::records::MetadataRecord;
@@ -66,8 +66,8 @@ pub(super) async fn update(
     Ok(())
 }
 
-/// Checks a change of [`CORELOG_VERSION`]. The level never decreases, because files of the newer version may exist. Every
-/// voter and registered broker must have reported support for the level, including those that are stopped.
+/// Checks a change of [`CORELOG_VERSION`]. The level never decreases, because files of the newer version may exist.
+/// Every voter and registered broker must have reported support for the level, including those that are stopped.
 fn check_corelog_version(
     update: &FeatureUpdate,
     Context { image, settings, .. }: &Context<'_>,
@@ -114,11 +114,6 @@ pub(super) fn initial_version(version: Version) -> MetadataRecord {
     MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: version.level() }
 }
 
-/// Returns the record that enables share groups in a new cluster.
-pub(super) fn enable_share_groups() -> MetadataRecord {
-    MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 1 }
-}
-
 /// Removes per-broker values of `min.insync.replicas`, as Kafka does when ELR is enabled.
 fn clear_per_broker_min_isr(image: &MetadataImage) -> impl Iterator<Item = MetadataRecord> {
     let own = image.broker_configs.iter().filter(|(_, configs)| configs.contains_key(MIN_INSYNC_REPLICAS));
@@ -131,9 +126,6 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), ApiEr
         let reason = format!("Invalid update version {level} for feature {}. {reason}", truncate_name(name));
         Err(ApiError::new(ErrorCode::InvalidUpdateVersion, reason))
     };
-    if name == STREAMS_VERSION && *level == 0 {
-        return Ok(());
-    }
     let Some(feature) = find(name) else {
         return invalid(&format!("Local controller {node_id} does not support this feature."));
     };
@@ -183,7 +175,7 @@ fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &Metada
 }
 
 /// The `metadata.version` levels that changed the metadata format (Kafka's `MetadataVersion.didMetadataChange`).
-const METADATA_CHANGES: &[i16] = &[7, 8, 11, 13, 14, 15, 17, 23];
+const METADATA_CHANGES: &[i16] = &[7, 8, 11, 13, 14, 15, 17, 23, 30, 32, 33];
 
 /// Returns the error for a `metadata.version` downgrade that could lose records of a newer format.
 fn metadata_downgrade_error(level: i16, upgrade_type: i8) -> ApiError {
@@ -197,6 +189,7 @@ fn metadata_downgrade_error(level: i16, upgrade_type: i8) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metadata::features::STREAMS_VERSION;
 
     #[test]
     fn only_supported_levels_are_finalized() {
@@ -219,7 +212,7 @@ mod tests {
         assert_eq!(check(STREAMS_VERSION, 0, SAFE_DOWNGRADE, 0), Ok(()));
         for (name, level, upgrade_type) in [
             ("no.such.version", 1, UPGRADE),
-            (METADATA_VERSION, 28, UPGRADE),
+            (METADATA_VERSION, 34, UPGRADE),
             (METADATA_VERSION, 6, UNSAFE_DOWNGRADE),
             (METADATA_VERSION, 0, UNSAFE_DOWNGRADE),
             (METADATA_VERSION, 26, UPGRADE),
@@ -233,7 +226,7 @@ mod tests {
             (KRAFT_VERSION, 0, UNSAFE_DOWNGRADE),
             (ELIGIBLE_LEADER_REPLICAS_VERSION, 2, UPGRADE),
             (ELIGIBLE_LEADER_REPLICAS_VERSION, 0, UPGRADE),
-            (STREAMS_VERSION, 1, UPGRADE),
+            (STREAMS_VERSION, 2, UPGRADE),
         ] {
             let current = find(name).map_or(0, |feature| feature.implicit);
             let rejected = check(name, level, upgrade_type, current).expect_err("an unsupported update is rejected");

@@ -360,7 +360,6 @@ impl Controller {
         let records = [
             MetadataRecord::Cluster { id: instance_id().to_string() },
             features::initial_version(self.settings.max_version()),
-            features::enable_share_groups(),
         ];
         let chosen_id = chosen_id.map(|id| MetadataRecord::ChosenClusterId { id: id.to_owned() });
         records.into_iter().chain(chosen_id).collect()

@@ -10,6 +10,7 @@ use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::ids::CoordinatorKind;
+use crate::metadata::cordon::CORDONED_LOG_DIRS;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ApiError, ErrorCode};
@@ -49,19 +50,20 @@ pub(super) fn place_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Re
 }
 
 /// Assigns replicas to `partitions` new partitions of a topic that has the partitions `existing`. Fenced brokers are
-/// used only if there are too few others, and never as leaders. Drained brokers are not used (KIP-1066).
+/// used only if there are too few others, and never as leaders. Drained and cordoned brokers are not used.
 pub(super) fn place(
     context: &mut Context<'_>,
     existing: &[PartitionState],
     partitions: usize,
     replication_factor: usize,
 ) -> Result<Vec<Vec<i32>>, ApiError> {
-    let (drained, usable): (Vec<i32>, Vec<i32>) =
-        context.brokers.iter().partition(|id| context.image.operations.is_drained(**id));
-    if !drained.is_empty() && usable.len() < replication_factor {
+    let (usable, excluded): (Vec<i32>, Vec<i32>) =
+        context.brokers.iter().partition(|id| context.image.accepts_replicas(**id));
+    if !excluded.is_empty() && usable.len() < replication_factor {
         let reason = format!(
             "Unable to replicate the partition {replication_factor} time(s): Only {} broker(s) accept new replicas, \
-             because the brokers {drained:?} are drained. See `corelog node undrain`.",
+             because the brokers {excluded:?} are drained, or have all their log directories cordoned. See `corelog \
+             node undrain` and {CORDONED_LOG_DIRS}.",
             usable.len()
         );
         return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
@@ -204,20 +206,26 @@ pub(super) fn rotated(brokers: &[i32], first: usize) -> impl Iterator<Item = i32
     (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
 }
 
-/// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers that are
-/// not drained.
+/// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers that
+/// accept replicas.
 pub fn internal_replication_factor(image: &MetadataImage, settings: &Settings, kind: CoordinatorKind) -> usize {
     let name = match kind {
         CoordinatorKind::Group => "offsets.topic.replication.factor",
         CoordinatorKind::Transaction => "transaction.state.log.replication.factor",
         CoordinatorKind::Share => "share.coordinator.state.topic.replication.factor",
     };
-    let brokers = image.brokers.keys().filter(|id| !image.operations.is_drained(**id)).count();
+    let brokers = image.brokers.keys().filter(|id| image.accepts_replicas(**id)).count();
     (image.broker_values(settings).number(name) as usize).min(brokers).max(1)
 }
 
-/// Rejects a new replica on a drained broker (KIP-1066).
-pub(super) fn check_not_drained(image: &MetadataImage, broker: i32) -> Result<(), ApiError> {
+/// Rejects a new replica on a drained or cordoned broker (KIP-1066).
+pub(super) fn check_accepts_replicas(image: &MetadataImage, broker: i32) -> Result<(), ApiError> {
+    if image.is_cordoned(broker) {
+        let reason = format!(
+            "The manual partition assignment includes broker {broker}, but all its log directories are cordoned."
+        );
+        return Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
+    }
     if !image.operations.is_drained(broker) {
         return Ok(());
     }
@@ -272,7 +280,7 @@ pub(super) fn check_assignment(
                 "The manual partition assignment includes broker {broker}, but no such broker is registered."
             ));
         }
-        check_not_drained(context.image, *broker)?;
+        check_accepts_replicas(context.image, *broker)?;
         if replicas[..n].contains(broker) {
             return invalid(format!("The manual partition assignment includes the broker {broker} more than once."));
         }

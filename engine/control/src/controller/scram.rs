@@ -12,7 +12,7 @@ use crate::protocol::{ApiError, ErrorCode};
 pub use crate::scram::MIN_ITERATIONS;
 
 /// The highest accepted SCRAM iteration count.
-pub(crate) const MAX_ITERATIONS: i32 = 16_384;
+pub const MAX_ITERATIONS: i32 = 16_384;
 /// Maximum length of a salt or a salted password, in bytes.
 pub(crate) const MAX_SECRET_BYTES: usize = 1 << 10;
 

@@ -591,7 +591,8 @@ fn feature_level_requires_support_of_all_nodes() {
         id,
         voter: Some(Voter { directory_id: Uuid([id as u8; 16]), address: "old:9093".to_owned() }),
     });
-    cluster.controller.apply(&voters, 1).expect("the voter records apply");
+    let disabled = MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 0 };
+    cluster.controller.apply(&[&voters[..], &[disabled]].concat(), 2).expect("the records apply");
     let mut node_info = local_node_info(crate::version::Version::LATEST, None);
     node_info.features.remove(SHARE_VERSION);
     let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
@@ -720,7 +721,7 @@ fn many_resources_are_altered_in_linear_time() {
         assert_eq!(rejected.expect_err("an unknown feature is rejected").error, ErrorCode::InvalidUpdateVersion);
     }
     // Setting a feature to its current level is valid, but listing it twice is not.
-    let same = FeatureUpdate { name: METADATA_VERSION.to_owned(), level: 27, upgrade_type: 1 };
+    let same = FeatureUpdate { name: METADATA_VERSION.to_owned(), level: 33, upgrade_type: 1 };
     let request = ControllerRequest::UpdateFeatures { updates: vec![same; MANY], validate_only: false };
     let ControllerReply::UpdateFeatures(rejected) = Cluster::new(&[]).handle(request) else {
         panic!("unexpected reply type")

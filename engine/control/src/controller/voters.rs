@@ -11,6 +11,8 @@ use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The static config that lets the active controller restore the vote of a node whose disk was replaced.
 pub const AUTO_REPLACE_DISK: &str = "controller.auto.replace.disk";
+/// The static config with which a new controller makes itself a voter. As in Kafka, it implies [`AUTO_REPLACE_DISK`].
+pub const AUTO_JOIN: &str = "controller.quorum.auto.join.enable";
 
 /// The state of the metadata quorum as seen by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

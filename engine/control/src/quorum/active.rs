@@ -19,7 +19,7 @@ use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
-use crate::controller::voters::AUTO_REPLACE_DISK;
+use crate::controller::voters::{AUTO_JOIN, AUTO_REPLACE_DISK};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
 use crate::io::{Instant, Io, YieldBudget};
 use crate::link::frame::Sender;
@@ -116,7 +116,8 @@ impl QuorumController {
 
     /// Returns true if this node's startup settings allow the automatic restoration of votes.
     pub(super) fn restores_votes(&self) -> bool {
-        self.image().broker_values(self.controller.settings()).boolean(AUTO_REPLACE_DISK)
+        let values = self.image().broker_values(self.controller.settings());
+        values.boolean(AUTO_REPLACE_DISK) || values.boolean(AUTO_JOIN)
     }
 
     pub(super) fn applied_term(&self) -> u64 {
@@ -348,8 +349,8 @@ impl QuorumController {
         }
     }
 
-    /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata. Until then the
-    /// broker repeats its request, which also continues a registration that takes several entries.
+    /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata. Until then
+    /// the broker repeats its request, which also continues a registration that takes several entries.
     async fn process_registrations(&mut self, draft: &mut Draft) {
         for (id, (sender, registration, echo)) in std::mem::take(&mut self.registrations) {
             let reason = match self.sessions.admit(self.io.now(), draft.controller.image(), &registration, echo) {

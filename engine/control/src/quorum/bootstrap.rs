@@ -23,7 +23,8 @@ pub struct Identity {
     /// A random id generated when the directory was initialized.
     pub directory_id: Uuid,
     /// The node ids in `--controllers` at the first startup. Includes this node if it is an initial controller.
-    /// Empty on a single node, until its first startup with `--controllers`.
+    /// Empty on a single node, until its first startup with `--controllers`. A node that knows only bootstrap servers
+    /// has the single id [`crate::link::connection::ANY_NODE`].
     pub controllers: BTreeSet<i32>,
 }
 fields!(Identity { node_id, directory_id, controllers });

@@ -24,6 +24,7 @@ use futures_lite::future::or;
 use super::active::QuorumController;
 use super::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
 use super::cluster_id::ClusterIdAgreement;
+use super::discovery::Witnesses;
 use super::forwarder::ControllerContact;
 use super::member::{Member, MemberConfig};
 use super::message::{ControllerHeartbeat, Lease, Message, NodeHeartbeat};
@@ -63,6 +64,8 @@ pub(super) struct EventLoop<'a> {
     /// The state machine that forms a new cluster with the other initial voters of the metadata quorum. `None` if this
     /// node cannot be one of those voters.
     bootstrapper: Option<Bootstrapper>,
+    /// `Some` while this node is an empty initiator that may not begin the bootstrap yet.
+    witnesses: Option<Witnesses>,
     cluster_id: ClusterIdAgreement,
     next_hello: Instant,
     next_warning: Instant,
@@ -94,6 +97,8 @@ impl<'a> EventLoop<'a> {
         let held = log.persistent().bootstrap.clone();
         let is_initial_voter = identity.controllers.contains(&identity.node_id)
             && held.as_ref().is_none_or(|held| held.includes(&identity));
+        let is_initiator = held.is_none() && identity.controllers.first() == Some(&identity.node_id);
+        let witnesses = is_initiator.then(|| Witnesses::new(io.random_u64()));
         let bootstrapper = is_initial_voter.then(|| Bootstrapper::new(identity.clone(), held, &mut || io.random_u64()));
         let event_loop = EventLoop {
             member,
@@ -102,6 +107,7 @@ impl<'a> EventLoop<'a> {
             peers,
             identity,
             bootstrapper,
+            witnesses,
             cluster_id: ClusterIdAgreement::new(config.cluster_id.clone()),
             next_hello: io.now(),
             next_warning: io.now() + WARNING_INTERVAL,
@@ -114,13 +120,12 @@ impl<'a> EventLoop<'a> {
     /// Forms a new cluster or joins an existing one. Returns once the cluster id and initial voters are stored in
     /// `log`.
     pub(super) async fn bootstrap(&mut self, log: &mut RaftLog) -> io::Result<()> {
-        if log.persistent().bootstrap.is_none() && self.config.is_sole_controller() {
-            self.check_no_existing_cluster(log).await?;
-        }
         let mut id_conflict = None;
         while log.persistent().bootstrap.is_none() {
             let (seen, mut welcome) = (self.member.notify.generation(), None);
-            if let Some(bootstrapper) = &mut self.bootstrapper {
+            self.use_discovered_nodes(&MetadataImage::default());
+            let witness_wait = self.await_witnesses(log).await?;
+            if let Some(bootstrapper) = self.bootstrapper.as_mut().filter(|_| self.witnesses.is_none()) {
                 bootstrapper.try_bootstrap(&mut || self.io.random_u64());
             }
             for event in self.member.take_events() {
@@ -131,7 +136,7 @@ impl<'a> EventLoop<'a> {
                             continue;
                         }
                         match self.cluster_id.on_hello(&hello, &self.identity, &self.member.image()) {
-                            Ok(()) => self.on_hello(from, hello),
+                            Ok(()) => self.on_hello_while_empty(from, hello),
                             Err(conflict) => id_conflict = Some(conflict),
                         }
                     }
@@ -151,6 +156,7 @@ impl<'a> EventLoop<'a> {
                 }
                 log.append(vec![RaftLogRecord::Bootstrap(bootstrap.clone()), RaftLogRecord::ClusterEpochs(epochs)])
                     .await?;
+                self.witnesses = None;
                 let cluster_epoch = log.persistent().cluster_epoch();
                 self.peers.set_identity(Sender {
                     cluster_id: bootstrap.cluster_id,
@@ -165,14 +171,62 @@ impl<'a> EventLoop<'a> {
             self.send_hellos(log.persistent().bootstrap.is_none());
             let wait = self.bootstrapper.as_ref().and_then(Bootstrapper::wait_reason);
             self.warn_periodically(|| {
-                id_conflict.take().or(wait.map(|it| it.to_string())).unwrap_or_else(|| {
-                    "waiting to join the cluster: no node in --controllers has reported a running cluster yet"
+                id_conflict.take().or(witness_wait).or(wait.map(|it| it.to_string())).unwrap_or_else(|| {
+                    "waiting to join the cluster: no node in --controllers or controller.quorum.bootstrap.servers has \
+                     reported a running cluster yet. A new cluster needs initial voters: list them in --controllers, or \
+                     format one node with --standalone"
                         .to_owned()
                 })
             });
             or(self.member.notify.notified_since(seen), self.io.sleep(POLL_INTERVAL)).await;
         }
         Ok(())
+    }
+
+    fn use_discovered_nodes(&self, image: &MetadataImage) {
+        if self.member.discovery.take_change() {
+            self.peers.set_address_book(self.address_book(image));
+        }
+    }
+
+    /// Lets the initiator begin the bootstrap once its witnesses allow that (rule F10). Until then, returns the reason.
+    async fn await_witnesses(&mut self, log: &mut RaftLog) -> io::Result<Option<String>> {
+        let Some(witnesses) = &mut self.witnesses else { return Ok(None) };
+        let mut ids = match self.member.discovery.all_ids(&self.config.bootstrap_servers) {
+            Ok(ids) => ids,
+            Err(server) => {
+                return Ok(Some(format!(
+                    "cluster bootstrap is waiting for the bootstrap server {server}, which may already have a cluster. \
+                     Start that node. Only if no cluster has ever existed, you can instead remove it from \
+                     controller.quorum.bootstrap.servers for the first start"
+                )));
+            }
+        };
+        let own = self.identity.node_id;
+        if ids.contains(&own) {
+            return Ok(Some(format!(
+                "cluster bootstrap is blocked, because a bootstrap server also has the node id {own}"
+            )));
+        }
+        ids.retain(|id| !self.identity.controllers.contains(id));
+        if !witnesses.have_confirmed(&ids, || self.io.random_u64()) {
+            return Ok(Some(witnesses.wait_reason(&ids)));
+        }
+        self.witnesses = None;
+        if self.config.is_sole_controller() {
+            self.check_no_existing_cluster(log).await?;
+        }
+        Ok(None)
+    }
+
+    fn on_hello_while_empty(&mut self, from: Sender, hello: Hello) {
+        if let Some(round) = Witnesses::round_to_confirm(&hello, &self.identity) {
+            self.peers.reply(from, Message::Hello(Hello { echo: Some(round), ..self.non_voter_hello() }));
+        }
+        match &mut self.witnesses {
+            Some(witnesses) => witnesses.on_hello(&hello),
+            None => self.on_hello(from, hello),
+        }
     }
 
     /// Checks that no cluster exists yet, before the only configured controller creates one on its empty disk. Waits
@@ -200,6 +254,7 @@ impl<'a> EventLoop<'a> {
             let seen = self.member.notify.generation();
             let offset_before = components.active.image().offset;
             self.member.iteration_started.set(io.now());
+            self.use_discovered_nodes(components.active.image());
             for event in self.member.take_events() {
                 match event {
                     Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
@@ -392,9 +447,9 @@ impl<'a> EventLoop<'a> {
         )))
     }
 
-    /// Checks whether forming a new cluster has failed permanently, because too many initial voters have lost their disks
-    /// to reach a majority. If so, records the failure on disk and warns the operator. Does nothing once the Raft log
-    /// has an entry.
+    /// Checks whether forming a new cluster has failed permanently, because too many initial voters have lost their
+    /// disks to reach a majority. If so, records the failure on disk and warns the operator. Does nothing once the Raft
+    /// log has an entry.
     ///
     /// This is rule F6 of the bootstrap model in `engine/model`.
     async fn check_bootstrap_failed(&mut self, log: &mut RaftLog) -> io::Result<()> {
@@ -420,6 +475,9 @@ impl<'a> EventLoop<'a> {
     /// A single node has no address, so it records its vote only when it becomes the first node of a cluster.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
         let mut records = controller.bootstrap_records(|| bootstrap.cluster_id, self.cluster_id.expected());
+        if !records.is_empty() {
+            records.extend_from_slice(&self.config.initial_records);
+        }
         if controller.image().voters.is_empty() && !self.config.is_single_node() {
             for (id, directory_id) in &bootstrap.voters {
                 let address = self.config.controllers.get(id).cloned().unwrap_or_default();
@@ -591,11 +649,12 @@ impl<'a> EventLoop<'a> {
                      does not support; upgrade this node"
                 )));
             }
-            if self.config.is_sole_controller() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
+            let knows_no_other = self.config.is_sole_controller() && self.config.bootstrap_servers.is_empty();
+            if knows_no_other && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
                 tracing::warn!(
                     "--controllers lists only this node, but the controller quorum has more voters. If this node \
-                     is ever started on an empty disk, it could bootstrap a second cluster. In --controllers, add \
-                     the other voters before the next restart"
+                     is ever started on an empty disk, it could bootstrap a second cluster. Add the other voters to \
+                     --controllers or controller.quorum.bootstrap.servers before the next restart"
                 );
             }
             let was_registered = self.member.is_registered();
@@ -670,6 +729,7 @@ impl<'a> EventLoop<'a> {
             .chain(from_voters)
             .chain(from_brokers)
             .chain(from_hints)
+            .chain(self.member.discovery.nodes())
             .filter(|(_, address)| !address.is_empty())
         {
             let known = book.entry(id).or_default();
@@ -700,6 +760,12 @@ impl<'a> EventLoop<'a> {
             let hello = self.bootstrapper.as_ref().map_or_else(|| self.non_voter_hello(), |it| it.hello(*to));
             let cluster_id = self.cluster_id.to_announce(&self.identity).filter(|_| hello.bootstrap.is_none());
             self.peers.send(*to, Message::Hello(Hello { cluster_id, ..hello }));
+        }
+        let discovered = self.member.discovery.nodes().into_iter().map(|(id, _)| id).filter(|_| is_empty);
+        for to in discovered.filter(|id| *id != self.identity.node_id && !self.config.controllers.contains_key(id)) {
+            let round = self.witnesses.as_ref().map(Witnesses::round);
+            let cluster_id = self.cluster_id.to_announce(&self.identity);
+            self.peers.send(to, Message::Hello(Hello { round, cluster_id, ..self.non_voter_hello() }));
         }
     }
 

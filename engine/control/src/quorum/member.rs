@@ -1,8 +1,8 @@
 //! A node's membership in the controller quorum. The member bootstraps or joins the cluster, replicates the metadata,
 //! votes if it is a voter, and keeps its broker registered.
 //!
-//! It consists of four tasks. The event loop (`super::event_loop`) may wait for the disk. The others never do: one sends
-//! the node's heartbeats, one forwards its controller requests (`super::forwarder`), and one drives the cluster's
+//! It consists of four tasks. The event loop (`super::event_loop`) may wait for the disk. The others never do: one
+//! sends the node's heartbeats, one forwards its controller requests (`super::forwarder`), and one drives the cluster's
 //! operations while the node is the active controller (`super::driver`).
 //!
 //! A single node is the only voter of its quorum. It sends no heartbeats, and its requests take a shorter way
@@ -21,6 +21,7 @@ use futures_lite::future::or;
 
 use super::bootstrap::{BootstrapRecord, Identity};
 use super::cluster_id::ChosenClusterId;
+use super::discovery::Discovery;
 use super::driver::{Driver, DriverInbox};
 use super::event_loop::EventLoop;
 use super::forwarder::{ControllerContact, Forwarder};
@@ -34,13 +35,13 @@ use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
-use crate::io::{Instant, Io, LocalFuture, Stream};
-use crate::link::connection::{Greeting, Handover, TrafficClass};
+use crate::io::{Class, Instant, Io, LocalFuture, Stream};
+use crate::link::connection::{ANY_NODE, Greeting, Handover, TrafficClass};
 use crate::link::frame::Sender;
 use crate::link::peers::{Event, PeerMessage, Peers};
 use crate::link::trust::Trust;
 use crate::metadata::brokers::Broker;
-use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
+use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
 use crate::version::{Version, VersionOffer};
 
@@ -58,7 +59,8 @@ const MAX_UNREAD_EVENTS: usize = 10_000;
 /// harmless, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
-/// The reason why the quorum member of a decommissioned node stops. It is no failure, so the process exits with status 0.
+/// The reason why the quorum member of a decommissioned node stops. It is no failure, so the process exits with status
+/// 0.
 pub const DECOMMISSIONED: &str = "this node was decommissioned and stops. Disable its service, then delete its data. To \
                                   use its id again, run `corelog node undrain`";
 
@@ -68,8 +70,16 @@ pub struct MemberConfig {
     /// The metadata log directory.
     pub directory: PathBuf,
     /// The initial controllers, as `HOST:PORT` by node id. Once the cluster exists, the metadata defines the voters and
-    /// this list only helps to find them (rule F7 in `engine/docs/replication.md`). Empty on a single node.
+    /// this list only helps to find them (rule F7 in `engine/docs/replication.md`). Empty on a single node, and on a
+    /// node that knows only bootstrap servers.
     pub controllers: BTreeMap<i32, String>,
+    /// The `HOST:PORT` addresses of further controllers, whose ids are unknown (rules F9 and F10).
+    pub bootstrap_servers: Vec<String>,
+    /// The records that a new cluster begins with if this node is its first active controller.
+    pub initial_records: Vec<MetadataRecord>,
+    /// The `directory.id` in the `meta.properties` beside the metadata log. A request to add a voter may name it. It
+    /// never identifies a vote, because `kafka-storage.sh format` can give a new disk the id of a lost one.
+    pub directory_alias: Option<Uuid>,
     /// The id that the cluster must have, or `None` to accept any.
     pub cluster_id: Option<ChosenClusterId>,
     /// The address on which this node accepts connections from other nodes. `None` on a single node.
@@ -90,7 +100,7 @@ pub struct MemberConfig {
 
 impl MemberConfig {
     pub(super) fn is_single_node(&self) -> bool {
-        self.controllers.is_empty()
+        self.controllers.is_empty() && self.bootstrap_servers.is_empty()
     }
 
     pub(super) fn is_sole_controller(&self) -> bool {
@@ -178,6 +188,7 @@ pub struct Member {
     /// Hints for reaching the quorum's voters while this node's metadata is out of date, sent by a node with newer
     /// metadata. Holds `(that node's metadata offset, address by voter id)`.
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
+    pub(super) discovery: Discovery,
     forwarder: RefCell<Forwarder>,
     forward_notify: Notify,
     /// True on a single node, whose requests go to `loopback` instead of `forwarder`.
@@ -222,6 +233,10 @@ impl Member {
                 })?;
                 peers.accept_on(listener, config.max_unauthenticated);
             }
+            for server in &config.bootstrap_servers {
+                let probe = self.clone().probe(io.clone(), peers.clone(), server.clone(), config.timing.lease);
+                io.spawn(Class::Foreground, probe);
+            }
             let mut event_loop = EventLoop::new(&self, &io, &config, &peers, identity, &log);
             let participate = async {
                 event_loop.bootstrap(&mut log).await?;
@@ -241,6 +256,13 @@ impl Member {
             let too_old = async { Err(io::Error::other(peers.too_old().await)) };
             or(participate, or(self.forward(&io, &peers), too_old)).await
         })
+    }
+
+    /// Task that identifies the nodes at a bootstrap server while this node has heard of no controller for
+    /// `max_silence`.
+    async fn probe(self: Rc<Member>, io: Io, peers: Rc<Peers<Message>>, server: String, max_silence: Duration) {
+        let is_needed = || self.last_controller_contact().is_none_or(|at| io.now().since(at) > max_silence);
+        self.discovery.probe(&io, &peers, &server, is_needed).await;
     }
 
     /// Waits until the node has bootstrapped or joined a cluster.
@@ -555,6 +577,7 @@ impl Member {
             let registration = self.registration.borrow().clone().filter(|_| !is_registered);
             let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
             voters.extend(self.hints.borrow().1.keys());
+            voters.extend(self.discovery.nodes().into_iter().map(|(id, _)| id));
             for voter in voters.into_iter().filter(|_| !is_stuck) {
                 let echo = self.nonces.borrow().get(&voter).copied();
                 let (is_ready, is_stopping) = (self.is_ready.get(), self.is_stopping.get());
@@ -562,6 +585,7 @@ impl Member {
                 let node_heartbeat = NodeHeartbeat {
                     sent: io.now(),
                     directory_id,
+                    directory_alias: config.directory_alias,
                     has_vote: image.voters.get(&broker).is_some_and(|voter| voter.directory_id == directory_id),
                     stored: self.stored.get(),
                     applied: image.offset,
@@ -604,7 +628,11 @@ impl Member {
 ///
 /// The identity must be durable before the node sends any message (rule F0 in `engine/docs/replication.md`).
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
-    let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
+    let node_id = config.settings.node_id;
+    let mut list = BTreeSet::from_iter(config.controllers.keys().copied());
+    if list.is_empty() && !config.is_single_node() {
+        list.insert(ANY_NODE);
+    }
     let directory = config.directory.display();
     if config.is_single_node() {
         let reserved = log.reserve_startup().await;
@@ -632,6 +660,16 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
              with only --controllers {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new \
              voter. To join another cluster, empty the directory"
         ),
+        Some(stored)
+            if stored.controllers.contains(&ANY_NODE)
+                && stored.controllers != list
+                && log.persistent().bootstrap.is_none() =>
+        {
+            format!(
+                "metadata log directory {directory} was initialized to join a cluster at the bootstrap servers, and has \
+                 no data yet; to make this node an initial voter, empty the directory and format it again"
+            )
+        }
         Some(stored) if stored.controllers != list && log.persistent().bootstrap.is_none() => format!(
             "metadata log directory {directory} was initialized with the controllers {:?}, but --controllers now \
              lists {list:?}; to change the list before bootstrap completes, empty this directory on every node",

@@ -121,6 +121,8 @@ pub(super) struct NodeHeartbeat {
     pub sent: Instant,
     /// The id of the data directory that holds the node's metadata log.
     pub directory_id: Uuid,
+    /// The `directory.id` in the `meta.properties` beside that log, by which Kafka's tools name the directory.
+    pub directory_alias: Option<Uuid>,
     /// True if the node's latest metadata lists it as a voter. Raft replicates only to voters, so the controller sends
     /// entries to other nodes separately.
     pub has_vote: bool,
@@ -138,7 +140,17 @@ pub(super) struct NodeHeartbeat {
     /// The broker heartbeat, if the node has a registered broker.
     pub heartbeat: Option<Heartbeat>,
 }
-fields!(NodeHeartbeat { sent, directory_id, has_vote, stored, applied, published, receiving, heartbeat });
+fields!(NodeHeartbeat {
+    sent,
+    directory_id,
+    directory_alias,
+    has_vote,
+    stored,
+    applied,
+    published,
+    receiving,
+    heartbeat
+});
 
 /// A message by which the active controller announces itself and responds to node heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,7 @@
 mod active;
 pub mod bootstrap;
 pub mod cluster_id;
+mod discovery;
 mod driver;
 mod event_loop;
 mod fields;
@@ -47,8 +48,8 @@ enum QuorumError {
     TooOld(#[from] NodeTooOld),
 }
 
-/// Decodes committed metadata records. Stops at a finalized version that this node does not support, because the records
-/// after that one may be undecodable.
+/// Decodes committed metadata records. Stops at a finalized version that this node does not support, because the
+/// records after that one may be undecodable.
 fn decode_records(mut bytes: Bytes, settings: &Settings) -> Result<Vec<MetadataRecord>, QuorumError> {
     let mut records = Vec::new();
     while !bytes.is_empty() {

@@ -141,7 +141,7 @@ impl Publisher {
     pub(super) fn on_request(
         &mut self,
         from: Sender,
-        forwarded: ForwardedRequest,
+        mut forwarded: ForwardedRequest,
         active: &mut QuorumController,
         driver: &DriverInbox,
     ) -> Option<&Message> {
@@ -158,6 +158,12 @@ impl Publisher {
         if let ControllerRequest::Operations(json) = forwarded.request {
             driver.submit((from, forwarded.number), &json);
             return None;
+        }
+        if let ControllerRequest::AddVoter(id, voter) = &mut forwarded.request
+            && let Some(heartbeat) = self.newest(*id).map(|it| it.node_heartbeat)
+            && heartbeat.directory_alias == Some(voter.directory_id)
+        {
+            voter.directory_id = heartbeat.directory_id;
         }
         match self.check_voter_change(&forwarded.request, active) {
             Ok(()) => active.enqueue((from, forwarded.number), forwarded.request),
@@ -290,8 +296,8 @@ impl Publisher {
     /// A new Raft leader calls this even before it becomes the active controller. To become active it must commit an
     /// entry, which may require a lagging voter to catch up first.
     ///
-    /// A node for which `has_backlog` returns true gets nothing, because its heartbeat predates data that is still being
-    /// sent.
+    /// A node for which `has_backlog` returns true gets nothing, because its heartbeat predates data that is still
+    /// being sent.
     pub(super) fn metadata_to_send(
         &mut self,
         active: &QuorumController,

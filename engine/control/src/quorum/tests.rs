@@ -41,6 +41,9 @@ impl Node {
         let config = MemberConfig {
             directory: DIRECTORY.into(),
             controllers: controllers.iter().map(|id| (*id, address.to_string())).collect(),
+            bootstrap_servers: Vec::new(),
+            initial_records: Vec::new(),
+            directory_alias: None,
             cluster_id: None,
             listen: controllers.first().map(|_| address),
             trust: Default::default(),

@@ -63,6 +63,11 @@ impl GroupRequest {
             GroupRequest::ConsumerHeartbeat { request, .. } => {
                 check_member(&request.group_id, &request.member_id, &[&request.instance_id, &request.rack_id])
             }
+            GroupRequest::StreamsHeartbeat { request, .. } => {
+                let host = request.user_endpoint.as_ref().map(|endpoint| Str::Borrowed(&endpoint.host));
+                let ids = [&request.instance_id, &request.rack_id, &request.process_id, &host];
+                check_member(&request.group_id, &request.member_id, &ids)
+            }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 check_member(&request.group_id, &request.member_id, &[&request.rack_id])
             }

@@ -154,9 +154,9 @@ impl Topics {
         }
     }
 
-    /// Returns the numeric config override `name` of `group`, or `None` if it is unset or does not parse.
-    pub(crate) fn numeric_group_config<T: std::str::FromStr>(&self, group: &str, name: &str) -> Option<T> {
-        self.group_settings.get(group)?.get(name)?.trim().parse().ok()
+    /// Returns the config `prefix.suffix` of `group`, or `None` if it is unset or does not parse.
+    pub(crate) fn group_config<T: std::str::FromStr>(&self, group: &str, prefix: &str, suffix: &str) -> Option<T> {
+        self.group_settings.get(group)?.get(&format!("{prefix}.{suffix}"))?.trim().parse().ok()
     }
 
     /// Looks up a topic by name.
@@ -365,6 +365,7 @@ impl Reply {
         match self {
             Reply::Group(GroupReply::Join(joined)) => joined.members.iter().map(|member| member.metadata.len()).sum(),
             Reply::Group(GroupReply::Sync(synced)) => synced.assignment.len(),
+            Reply::Group(GroupReply::StreamsHeartbeat(reply)) => reply.endpoint_bytes,
             _ => 0,
         }
     }

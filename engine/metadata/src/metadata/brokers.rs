@@ -97,10 +97,12 @@ pub struct Broker {
     pub epoch: i64,
     /// The ids of the broker's data directories. Empty in single-node mode.
     pub directories: Vec<Uuid>,
+    /// The data directories that may hold partitions, in the order of the broker's configuration.
+    pub log_dirs: Vec<super::cordon::LogDir>,
     /// The fencing status, which changes while the broker runs.
     pub status: BrokerStatus,
 }
-fields!(Broker { id, incarnation, endpoints, rack, shards, epoch, directories, status });
+fields!(Broker { id, incarnation, endpoints, rack, shards, epoch, directories, log_dirs, status });
 
 impl Broker {
     /// Returns the address at which other nodes reach the broker, or `None` in single-node mode.

@@ -19,8 +19,7 @@ pub const ELIGIBLE_LEADER_REPLICAS_VERSION: &str = "eligible.leader.replicas.ver
 /// The feature that versions the quorum format. Level 1 allows the voters to change.
 pub const KRAFT_VERSION: &str = "kraft.version";
 
-/// The name of the streams group feature. Kafka 4.1 supports only level 0 (disabled), but its admin tools still ask to
-/// set that level.
+/// The feature that enables streams groups (KIP-1071) at level 1.
 pub const STREAMS_VERSION: &str = "streams.version";
 
 /// The feature that versions the metadata format.
@@ -29,7 +28,7 @@ pub const METADATA_VERSION: &str = "metadata.version";
 /// The feature that enables the consumer group protocol (KIP-848) at level 1.
 pub const GROUP_VERSION: &str = "group.version";
 
-/// The feature that enables share groups (KIP-932) at level 1.
+/// The feature that enables share groups (KIP-932) at level 1, and their dead-letter queues (KIP-1191) at level 2.
 pub const SHARE_VERSION: &str = "share.version";
 
 /// A versioned cluster feature (KIP-584), with the levels that this build supports.
@@ -50,10 +49,10 @@ pub const FEATURES: &[Feature] = &[
     Feature { name: ELIGIBLE_LEADER_REPLICAS_VERSION, min: 0, max: 1, implicit: 1 },
     Feature { name: GROUP_VERSION, min: 0, max: 1, implicit: 1 },
     Feature { name: KRAFT_VERSION, min: 0, max: 1, implicit: 1 },
-    // 7 is 3.3-IV3, 27 is 4.1-IV1.
-    Feature { name: METADATA_VERSION, min: 7, max: 27, implicit: 27 },
-    // Bootstrap stores level 1. Level 2 adds dead-letter queues (KIP-1191), which are not implemented.
-    Feature { name: SHARE_VERSION, min: 0, max: 1, implicit: 0 },
+    // 7 is 3.3-IV3, 33 is 4.4-IV2.
+    Feature { name: METADATA_VERSION, min: 7, max: 33, implicit: 33 },
+    Feature { name: SHARE_VERSION, min: 0, max: 2, implicit: 2 },
+    Feature { name: STREAMS_VERSION, min: 0, max: 1, implicit: 1 },
     // Version 2 is KIP-890: Produce 12, EndTxn 5 and TxnOffsetCommit 5 rely on it.
     Feature { name: "transaction.version", min: 0, max: 2, implicit: 2 },
 ];
@@ -102,17 +101,12 @@ mod tests {
     #[test]
     fn unsupported_levels_are_detected() {
         for (name, level, is_unsupported) in
-            [(SHARE_VERSION, 1, false), (SHARE_VERSION, 2, true), ("new", 0, false), ("new", 1, true)]
+            [(SHARE_VERSION, 2, false), (SHARE_VERSION, 3, true), ("new", 0, false), ("new", 1, true)]
         {
             let mut image = MetadataImage::default();
             image.features.insert(name.to_owned(), level);
             assert_eq!(unsupported(&image), is_unsupported.then_some((name, level)));
         }
-    }
-
-    #[test]
-    fn share_groups_stay_disabled_in_a_cluster_that_never_enabled_them() {
-        assert_eq!(level(&MetadataImage::default(), SHARE_VERSION), 0);
     }
 
     #[test]

@@ -7,6 +7,8 @@
 pub mod acls;
 pub mod brokers;
 pub mod configs;
+pub mod cordon;
+pub mod dead_letters;
 mod delta;
 pub mod features;
 pub mod image;

@@ -13,6 +13,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +39,9 @@ pub const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle time after which an empty frame is sent as a keep-alive.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The [`Preamble::to`] of a connection that only asks for the identity of the node at an address.
+pub const ANY_NODE: i32 = -1;
 
 /// The first message of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,17 +197,51 @@ pub async fn open(
     let mut errors = Vec::new();
     for resolved in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
         match with_timeout(io, CONNECT_TIMEOUT, io.connect(resolved)).await {
-            Ok(stream) => {
-                let stream = ShutdownOnDrop(trust.as_client(stream, address)?);
-                with_timeout(io, LINK_TIMEOUT, trust.authenticate(&stream.0)).await?;
-                let peer = with_timeout(io, LINK_TIMEOUT, greet(io, &stream.0, local, preamble)).await?;
-                return Ok((stream, peer));
-            }
+            Ok(stream) => return shake_hands(io, trust, (stream, address), local, preamble).await,
             Err(error) => errors.push(error),
         }
     }
     let most_relevant = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
     Err(most_relevant.unwrap_or_else(|| io::Error::other("the other node's host name did not resolve to any address")))
+}
+
+/// Returns the greeting of each node that responds at one of the IP addresses of `HOST:PORT`.
+///
+/// # Errors
+/// If no node responds.
+pub(super) async fn identify(
+    io: &Io,
+    trust: &Trust,
+    address: &str,
+    local: Greeting,
+) -> io::Result<Vec<(Greeting, SocketAddr)>> {
+    let mut found = Vec::new();
+    let mut last_error = io::Error::other("the host name did not resolve to any address");
+    for resolved in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
+        let preamble = Preamble { to: ANY_NODE, channel: Channel::Metadata };
+        let greeted = async {
+            let stream = with_timeout(io, CONNECT_TIMEOUT, io.connect(resolved)).await?;
+            shake_hands(io, trust, (stream, address), local, preamble).await
+        };
+        match greeted.await {
+            Ok((_, peer)) => found.push((peer, resolved)),
+            Err(error) => last_error = error,
+        }
+    }
+    if found.is_empty() { Err(last_error) } else { Ok(found) }
+}
+
+async fn shake_hands(
+    io: &Io,
+    trust: &Trust,
+    (stream, address): (Stream, &str),
+    local: Greeting,
+    preamble: Preamble,
+) -> io::Result<(ShutdownOnDrop, Greeting)> {
+    let stream = ShutdownOnDrop(trust.as_client(stream, address)?);
+    with_timeout(io, LINK_TIMEOUT, trust.authenticate(&stream.0)).await?;
+    let peer = with_timeout(io, LINK_TIMEOUT, greet(io, &stream.0, local, preamble)).await?;
+    Ok((stream, peer))
 }
 
 /// Performs the initiator's part of the handshake.

@@ -20,8 +20,8 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::connection::{
-    self, Channel, Greeting, Handover, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble,
-    RECONNECT_DELAY, ShardPeer, ShutdownOnDrop, TrafficClass,
+    self, ANY_NODE, Channel, Greeting, Handover, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox,
+    Preamble, RECONNECT_DELAY, ShardPeer, ShutdownOnDrop, TrafficClass,
 };
 use super::eviction::select_eviction_victim;
 use super::field::Field;
@@ -200,6 +200,19 @@ impl<M: PeerMessage> Peers<M> {
     /// that an existing cluster already knows its id.
     pub fn last_inbound_peer(&self) -> Option<Sender> {
         self.last_inbound_peer.get()
+    }
+
+    /// Returns the processes that respond at `address`, each with an address that leads only to it.
+    ///
+    /// # Errors
+    /// If no node responds that is in this node's cluster, or in none.
+    pub async fn identify(&self, address: &str) -> io::Result<Vec<(Sender, String)>> {
+        let found = connection::identify(&self.io, &self.trust, address, self.greeting()).await;
+        self.warn_on_refusal(&address, &found);
+        let found = found?;
+        let is_one_node = found.iter().all(|(peer, _)| peer.sender == found[0].0.sender);
+        let own_address = |resolved: &SocketAddr| if is_one_node { address.to_owned() } else { resolved.to_string() };
+        Ok(found.iter().map(|(peer, resolved)| (peer.sender, own_address(resolved))).collect())
     }
 
     /// Replaces the address book. A connection is maintained to every listed node other than this one.
@@ -468,7 +481,7 @@ impl<M: PeerMessage> Peers<M> {
         let version = self.negotiate(&Greeting { sender: from, offer }, self.is_cluster_member(from));
         let Preamble { to, channel } = reader.read(|next| max_bytes(next).filter(|_| next == from)).await?.1;
         match channel {
-            _ if to != self.identity().node_id => {
+            _ if to != self.identity().node_id && (to, channel) != (ANY_NODE, Channel::Metadata) => {
                 return Err(io::Error::other(format!(
                     "the connection is addressed to node {to}, which is not this node"
                 )));

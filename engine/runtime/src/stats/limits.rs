@@ -23,6 +23,8 @@ pub enum Limit {
     ConsumerGroupMembers,
     /// Members of one share group (`group.share.max.size`).
     ShareGroupMembers,
+    /// Members of one streams group (`group.streams.max.size`).
+    StreamsGroupMembers,
     /// Memory for transactional ids and the partition lists of their transactions.
     TransactionalIdBytes,
     /// Memory for the state that partitions keep about idempotent and transactional producers.
@@ -53,11 +55,12 @@ pub enum Limit {
 
 impl Limit {
     /// All limits, in discriminant order.
-    pub const ALL: [Limit; 17] = [
+    pub const ALL: [Limit; 18] = [
         Limit::GroupBytes,
         Limit::ClassicGroupMembers,
         Limit::ConsumerGroupMembers,
         Limit::ShareGroupMembers,
+        Limit::StreamsGroupMembers,
         Limit::TransactionalIdBytes,
         Limit::ProducerBytes,
         Limit::OpenTransactions,
@@ -80,6 +83,7 @@ impl Limit {
             Limit::ClassicGroupMembers => "classic_group_members",
             Limit::ConsumerGroupMembers => "consumer_group_members",
             Limit::ShareGroupMembers => "share_group_members",
+            Limit::StreamsGroupMembers => "streams_group_members",
             Limit::TransactionalIdBytes => "transactional_id_bytes",
             Limit::ProducerBytes => "producer_bytes",
             Limit::OpenTransactions => "open_transactions",

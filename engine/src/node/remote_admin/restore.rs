@@ -628,7 +628,7 @@ async fn create_topic(
     } else if !caller.may_create_topics() {
         caller.authorize(Operation::Create, ResourceType::Topic, &saved.name)?;
     }
-    let brokers = image.brokers.keys().filter(|id| !image.operations.is_drained(**id)).count();
+    let brokers = image.brokers.keys().filter(|id| image.accepts_replicas(**id)).count();
     let replicas = saved.replication_factor.min(brokers.max(1));
     let describe = |(name, value)| format!("restore the config {name}={value} of the topic {}", saved.name);
     let configs: Vec<String> = saved.configs.iter().map(describe).collect();

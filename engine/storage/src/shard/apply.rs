@@ -158,7 +158,7 @@ impl Shard {
                 yield_budget.spend(1).await;
                 let id = PartitionId { topic_id: topic.id, partition };
                 if self.context.is_shard_of(state) {
-                    self.apply_partition(topic, &config, id);
+                    self.apply_partition(image, topic, &config, id);
                     self.apply_pointer(image, id);
                     self.update_role(image, id);
                 }
@@ -179,7 +179,7 @@ impl Shard {
         self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes);
     }
 
-    fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
+    fn apply_partition(&self, image: &MetadataImage, topic: &Topic, config: &TopicConfig, id: PartitionId) {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id) {
             partition.apply(config);
             return self.lead_if_single_node(partition, topic, id);
@@ -187,7 +187,7 @@ impl Shard {
         if !self.hosts(topic, id) {
             return;
         }
-        let (assignment, dir) = self.locate_partition(topic, id);
+        let (assignment, dir) = self.locate_partition(image, topic, id);
         let mut log = Log::restore(LogCheckpoint::new(id), &topic.name, dir, Default::default());
         log.set_owner_epoch(1);
         self.add_partition(topic, config, log, assignment);
@@ -204,10 +204,13 @@ impl Shard {
     ///
     /// A partition that was found on disk at startup stays where it is. Any other gets `<topic>-<partition>` in the
     /// least loaded data directory. That name can still change if it turns out to be taken.
-    pub fn locate_partition(&self, topic: &Topic, id: PartitionId) -> (DirAssignment, PathBuf) {
+    pub fn locate_partition(&self, image: &MetadataImage, topic: &Topic, id: PartitionId) -> (DirAssignment, PathBuf) {
+        let is_cordoned = |dir| image.is_dir_cordoned(self.context.settings.node_id, dir);
         let found = self.found_dirs.borrow_mut().remove(&id);
-        let assignment = found
-            .map_or_else(|| self.store.data_dirs.least_loaded(), |found| self.store.data_dirs.assign(found.data_dir));
+        let assignment = found.map_or_else(
+            || self.store.data_dirs.least_loaded(&is_cordoned),
+            |found| self.store.data_dirs.assign(found.data_dir),
+        );
         let name = match found.is_some_and(|found| found.has_alternate_name) {
             true => fallback_name(id),
             false => format!("{}-{}", topic.name, id.partition),
@@ -242,7 +245,7 @@ impl Shard {
                 if is_known || !self.hosts(topic, id) {
                     continue;
                 }
-                self.apply_partition(topic, &config, id);
+                self.apply_partition(image, topic, &config, id);
                 if has_lost(id) {
                     tracing::error!(
                         partition = %self.context.partition_name(id),

@@ -438,6 +438,7 @@ impl Coordinators {
         topics.assignment_intervals = AssignmentIntervals {
             consumer_ms: values.number("group.consumer.assignment.interval.ms") as u64,
             share_ms: values.number("group.share.assignment.interval.ms") as u64,
+            streams_ms: values.number("group.streams.assignment.interval.ms") as u64,
         };
         let info = |topic: &Topic| {
             let partitions =

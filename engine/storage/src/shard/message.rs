@@ -62,6 +62,8 @@ pub enum Request {
     VerifyTransactions(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
     WriteMarkers(Vec<MarkerPart>),
+    /// Appends a batch that a broker has built. Completes when all in-sync replicas have it on stable storage.
+    Append(PartitionId, Bytes),
     /// Lists the active producers of each partition.
     DescribeProducers(Vec<PartitionId>),
     /// Passes a request to the coordinator of the given internal topic partition.
@@ -119,8 +121,8 @@ pub enum Request {
 pub enum Reply {
     /// One result per partition, in request order.
     Read(Vec<ReadPart>),
-    /// One result and one observation per partition, in request order. A partition that this shard does not have gets no
-    /// observation.
+    /// One result and one observation per partition, in request order. A partition that this shard does not have gets
+    /// no observation.
     Fetch(Vec<ReadPart>, Vec<Option<Observation>>),
     /// A load has ended, or the deadline has passed.
     Await,
@@ -143,6 +145,8 @@ pub enum Reply {
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// One error code per marker, in request order; `NONE` on success.
     WriteMarkers(Vec<ErrorCode>),
+    /// `NONE` if the batch is committed.
+    Append(ErrorCode),
     /// One result per partition, in request order.
     DescribeProducers(Vec<Result<Vec<ActiveProducer>, ErrorCode>>),
     /// The coordinator's response.

@@ -546,6 +546,12 @@ impl Shard {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });
             }
+            Request::Append(id, records) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::Append(shard.append_internal(id, records).await))
+                });
+            }
             Request::DescribeProducers(ids) => {
                 self.respond_per_part(ids, reply, Shard::describe_producers, Reply::DescribeProducers)
             }

@@ -6,6 +6,7 @@
 
 mod appends;
 pub(super) mod backpressure;
+pub(super) mod internal;
 mod oversized;
 pub(super) mod prevalidation;
 pub(super) mod queue;

@@ -15,6 +15,7 @@
 
 mod acknowledge;
 mod acquire;
+mod dead_letters;
 mod loading;
 
 use std::cell::{Cell, RefCell};
@@ -22,6 +23,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use self::dead_letters::{Attempts, Outbox};
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::message::PartitionId;
@@ -33,6 +35,8 @@ use crate::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOU
 use crate::memory::heap::{block_bytes, entry_bytes, node_bytes};
 use crate::memory::{Class, Reservation};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
+use crate::metadata::dead_letters::DeadLetterQueue;
+use crate::metadata::features;
 use crate::protocol::ErrorCode;
 use crate::sharing::partition::{SharePartition, SharePartitionConfig};
 use crate::stats::limits::Limit;
@@ -62,6 +66,7 @@ pub(crate) struct Shares {
     armed_ms: Cell<Option<u64>>,
     /// Wakes the lock expiry task when an acquisition lock will expire before the time that the task is sleeping until.
     notify: Notify,
+    outbox: Outbox,
 }
 
 struct Entry {
@@ -77,6 +82,8 @@ struct Entry {
     corruption: Option<(i64, Instant)>,
     /// The result of [`Entry::memory_bytes`] after the last change.
     charged_bytes: usize,
+    /// `Some` while the share partition is in the outbox of dead letters, or its dead letters are being written.
+    dead_letters: Option<Attempts>,
 }
 
 enum State {
@@ -93,7 +100,8 @@ impl Entry {
             State::Active(machine) => machine.memory_bytes(),
             State::Failed(_) => 0,
         };
-        ENTRY_BYTES + block_bytes(group.len()) + state_bytes
+        let outbox_bytes = self.dead_letters.as_ref().map_or(0, |_| Outbox::entry_bytes(group));
+        ENTRY_BYTES + block_bytes(group.len()) + state_bytes + outbox_bytes
     }
 
     fn wake(&mut self) {
@@ -114,6 +122,7 @@ impl Shares {
             last_load: Cell::default(),
             armed_ms: Cell::default(),
             notify: Notify::default(),
+            outbox: Outbox::default(),
         }
     }
 
@@ -186,7 +195,8 @@ impl Shares {
         active.min()
     }
 
-    /// Publishes the number of offset ranges of the largest share partition, under the name of its group.
+    /// Publishes the number of offset ranges of the largest share partition, under the name of its group. Also
+    /// publishes the number of share partitions whose dead letters cannot be written.
     pub(super) fn sample_limits(&self) {
         let entries = self.entries.borrow();
         let ranges = entries.values().flatten().filter_map(|(group, entry)| match &entry.state {
@@ -194,6 +204,9 @@ impl Shares {
             State::Loading | State::Failed(_) => None,
         });
         self.context.io.stats().limits[Limit::SharePartitionRanges].sample_largest(ranges.max(), MAX_SHARE_RANGES);
+        let attempts = entries.values().flat_map(BTreeMap::values).filter_map(|entry| entry.dead_letters.as_ref());
+        let stalled = attempts.filter(|it| it.is_stalled).count();
+        self.context.io.stats().dead_letters.stalled_partitions.set(stalled as i64);
     }
 
     fn keys(&self, filter: impl Fn(&Entry) -> bool) -> Vec<(PartitionId, String)> {
@@ -226,6 +239,8 @@ impl Shares {
                 } else {
                     1
                 },
+                has_dead_letter_queue: features::level(&image, features::SHARE_VERSION) >= 2
+                    && DeadLetterQueue::of(&image, group).is_some(),
                 may_grow: self.holds_less_than_part(1),
                 lock_ms: u64::try_from(number("share.record.lock.duration.ms")).unwrap_or(0),
                 may_renew: renewal.is_none_or(|enable| enable.trim().eq_ignore_ascii_case("true")),

@@ -1,7 +1,7 @@
 //! Kafka API keys, their supported versions, and their header versions.
 //!
-//! The table is generated from `api.schema`, and lists the APIs that an Apache Kafka 4.4 broker serves to clients,
-//! except those of streams groups. The server decides which of them to advertise.
+//! The table is generated from `api.schema`, and lists the APIs that an Apache Kafka 4.4 broker serves to clients.
+//! The server decides which of them to advertise.
 
 use std::ops::RangeInclusive;
 
@@ -105,7 +105,7 @@ mod tests {
             }
         }
         assert_eq!(ApiKey::from_code(92), Some(ApiKey::DeleteShareGroupOffsets));
-        for absent in [-1, 4, 52, 88, 93, 999] {
+        for absent in [-1, 4, 52, 93, 999] {
             assert_eq!(ApiKey::try_from(absent), Err(DecodeError::UnknownApiKey(absent)));
         }
         assert_eq!(ApiKey::Fetch.name(), "Fetch");

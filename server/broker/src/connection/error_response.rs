@@ -198,6 +198,8 @@ pub(super) fn error_response(context: &RequestContext, error: ErrorCode) -> Opti
         DescribeTopicPartitions(DescribeTopicPartitionsRequest) { topics = topics { name = name, error_code } }
         ShareGroupHeartbeat(ShareGroupHeartbeatRequest) { error_code }
         ShareGroupDescribe(ShareGroupDescribeRequest) { groups = group_ids { group_id = *, error_code } }
+        StreamsGroupHeartbeat(StreamsGroupHeartbeatRequest) { error_code }
+        StreamsGroupDescribe(StreamsGroupDescribeRequest) { groups = group_ids { group_id = *, error_code } }
         ShareFetch(ShareFetchRequest) { error_code }
         ShareAcknowledge(ShareAcknowledgeRequest) { error_code }
         AddRaftVoter(AddRaftVoterRequest) { error_code }

@@ -171,6 +171,7 @@ mod tests {
             "kraft.version",
             "metadata.version",
             "share.version",
+            "streams.version",
             "transaction.version",
         ];
         assert_eq!(names(4), all);

@@ -130,7 +130,15 @@ pub async fn describe_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Res
         let topics = topics.collect();
         let (total_bytes, usable_bytes) = disk_space(broker, number).await;
         let log_dir = Str::Borrowed(path.as_str());
-        results.push(DescribeLogDirsResult { log_dir, topics, total_bytes, usable_bytes, ..Default::default() });
+        let is_cordoned = image.is_dir_cordoned(broker.settings().node_id, number);
+        results.push(DescribeLogDirsResult {
+            log_dir,
+            topics,
+            total_bytes,
+            usable_bytes,
+            is_cordoned,
+            ..Default::default()
+        });
     }
     context.respond(&DescribeLogDirsResponse { results, ..Default::default() })
 }

@@ -35,6 +35,7 @@ pub mod share_fetch;
 pub mod share_groups;
 pub mod share_offsets;
 pub mod share_state;
+pub mod streams_groups;
 pub mod summary;
 pub mod tokens;
 pub mod topics;

@@ -5,11 +5,13 @@
 
 use std::rc::Rc;
 
+use engine::controller::{ControllerRequest, NewTopic};
 use engine::coordinator::CoordinatorKind;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use engine::coordinator::group::{GroupReply, GroupRequest};
 use engine::coordinator::ids::check_group_id;
 use engine::io::Class;
+use engine::metadata::dead_letters::{self, DeadLetterQueue};
 use engine::node;
 use engine::protocol::messages::share_group_describe::{
     DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
@@ -55,6 +57,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     if let Err(error) = changes::ensure_internal_topic(broker, context, CoordinatorKind::Share, admit_again).await? {
         return reject(error);
     }
+    create_dead_letter_queue(broker, context, &group).await;
     let group_request = ShareGroupRequest::Heartbeat { request, client: client(context) };
     match node::share_groups::call(&broker.core, &group, group_request).await? {
         Ok(ShareGroupReply::Heartbeat(response, initialization)) => {
@@ -75,6 +78,25 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
         Ok(other) => unreachable!("unexpected coordinator reply to a share group heartbeat: {other:?}"),
         Err(error) => reject(error),
     }
+}
+
+/// Creates the group's dead-letter queue, if it is missing and the broker's configs allow that. After a failure, the
+/// share partitions report the missing topic.
+async fn create_dead_letter_queue(broker: &Broker, context: &RequestContext, group: &str) {
+    let image = broker.image();
+    let queue = DeadLetterQueue::of(&image, group);
+    let Some(queue) = queue.filter(|it| it.needs_creation(&image, &image.broker_values(broker.settings()))) else {
+        return;
+    };
+    let topic = NewTopic {
+        name: queue.name.to_owned(),
+        partitions: -1,
+        replication_factor: -1,
+        configs: vec![(dead_letters::GROUP_ENABLE.to_owned(), Some("true".to_owned()))],
+        ..Default::default()
+    };
+    changes::submit(broker, context, ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false })
+        .await;
 }
 
 /// Handles ShareGroupDescribe: returns the state and members of each share group.

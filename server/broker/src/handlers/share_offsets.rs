@@ -10,7 +10,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::group::consumer::GroupError;
+use engine::coordinator::group::GroupError;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use engine::coordinator::share_state::SharePartitionKey;
 use engine::io::YieldBudget;

@@ -21,7 +21,6 @@ use super::listener::{Listener, ListenerConfig, Protocol};
 use super::local_peers;
 use super::principal::{ANONYMOUS, principal_of, super_users};
 use super::sasl::constant_time_eq;
-use super::sasl::jwks::Downloader;
 use super::scope::{Configs, Scope};
 use super::stores::{self, Stores, read_file, read_text};
 use super::tls::{self, PeerAuth, Tls};
@@ -72,8 +71,6 @@ pub struct SecurityConfig {
 pub struct Security {
     /// The client listeners, broker listeners first.
     pub listeners: Vec<Arc<Listener>>,
-    /// Fetches the OAuth signing keys from an HTTP(S) URL. `None` in a simulation.
-    pub jwks_downloader: Option<Downloader>,
     /// The key that signs delegation tokens; `None` if they are disabled.
     pub token_key: Option<TokenKey>,
     /// Names and passwords of the SCRAM users to create if the cluster has none.

@@ -92,6 +92,7 @@ pub(crate) fn storage_faults(cores: &[Arc<CoreStats>], data_dirs: &[PathBuf]) ->
         is_copy_paused: sum(|core| &core.dirs.is_copy_paused) > 0,
         corrupt_ranges: sum(|core| &core.housekeeping.corrupt_ranges),
         stalled_uploads: sum(|core| &core.remote.stalled_partitions),
+        stalled_dead_letters: sum(|core| &core.dead_letters.stalled_partitions),
     }
 }
 

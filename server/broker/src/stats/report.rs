@@ -79,6 +79,8 @@ pub struct StorageFaults {
     pub corrupt_ranges: u64,
     /// The partitions whose uploads to the remote store fail or are frozen.
     pub stalled_uploads: u64,
+    /// The share partitions whose dead letters cannot be written.
+    pub stalled_dead_letters: u64,
 }
 
 /// The statistics of one core.

@@ -6,6 +6,7 @@ use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
 use super::{groups, nodes, partitions};
+use crate::admin::groups::GroupKind;
 use crate::admin::units::count;
 
 /// Explains `subject`. `facts` has exactly the partitions and groups that matter for it.
@@ -15,7 +16,12 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
     let mut findings = Vec::from_iter(nodes::no_quorum(facts));
     match subject {
         Subject::Partition(_) | Subject::Topic(_) => findings.extend(of_partitions()),
-        Subject::Group(_) => findings.extend(of_groups()),
+        Subject::Group(_) => {
+            let is_share =
+                facts.groups.iter().any(|it| it.current.as_ref().is_ok_and(|it| it.kind == GroupKind::Share));
+            let of_nodes = facts.nodes.keys().filter(|_| is_share).filter_map(|id| nodes::dead_letters(facts, *id));
+            findings.extend(of_groups().chain(of_nodes));
+        }
         Subject::Node(id) => findings.extend(nodes::diagnose(facts, *id).into_iter().chain(nodes::skew(facts, *id))),
         Subject::Cluster => {
             let of_nodes = facts.nodes.keys().flat_map(|id| nodes::diagnose(facts, *id));

@@ -47,7 +47,7 @@ fn is_old(facts: &Facts, partition: &GroupPartition) -> bool {
 /// Returns true if the diagnosis of `group` needs a second description.
 pub(super) fn needs_observation(facts: &Facts, group: &GroupDescription) -> bool {
     let is_suspect = |it: &GroupPartition| if group.members.is_empty() { has_backlog(it) } else { is_old(facts, it) };
-    is_rebalancing(group) || group.partitions.iter().any(is_suspect)
+    is_rebalancing(group) || group.not_ready_reason.is_some() || group.partitions.iter().any(is_suspect)
 }
 
 /// Returns the stable offsets after the group's position, if a finding may depend on whether they hold records.
@@ -132,6 +132,10 @@ impl Group<'_> {
         let mut findings: Vec<Finding> =
             Finding::merge(blocking).into_iter().map(|cause| self.blocked(cause)).collect();
         findings.extend(self.offsets_deleted(&deleted));
+        if let Some(reason) = &self.current.not_ready_reason {
+            findings.push(self.not_ready(reason));
+            return findings;
+        }
         if is_rebalancing(self.current) {
             findings.push(self.rebalance(&waiting));
             return findings;
@@ -244,6 +248,22 @@ impl Group<'_> {
         let stop = if self.current.members.is_empty() { "" } else { "stop the members, and " };
         let action = format!("{stop}continue at the oldest remaining record");
         Some(finding.step(action, Command::Seek(name.to_owned(), id, "earliest".to_owned())))
+    }
+
+    /// Every new application is briefly not ready, while its internal topics are created.
+    fn not_ready(&self, reason: &str) -> Finding {
+        let name = self.name;
+        let describe = Command::DescribeGroup(name.to_owned());
+        match self.earlier.is_some_and(|it| it.not_ready_reason.is_some()) {
+            true => {
+                Finding::new(Cause::TopologyNotReady, format!("Streams group {name} is not ready, and runs no task."))
+                    .detail(reason)
+                    .step("create or correct the topic; the group then starts by itself", describe)
+            }
+            false => Finding::new(Cause::Rebalancing, format!("Streams group {name} is waiting for its topics."))
+                .detail(reason)
+                .step("wait a few seconds", describe),
+        }
     }
 
     fn rebalance(&self, waiting: &[&GroupPartition]) -> Finding {
@@ -451,7 +471,10 @@ impl Group<'_> {
 
     fn idle_members(&self) -> Option<Finding> {
         let (name, members, partitions) = (self.name, &self.current.members, &self.current.partitions);
-        let idle: Vec<_> = members.iter().filter(|it| it.assignment.values().all(Vec::is_empty)).collect();
+        let idle: Vec<_> = members
+            .iter()
+            .filter(|it| it.standby_tasks.is_empty() && it.assignment.values().all(Vec::is_empty))
+            .collect();
         let assigned: Vec<_> = partitions.iter().filter(|it| it.member.is_some()).collect();
         let topic = &assigned.first().filter(|_| !idle.is_empty())?.topic;
         let sizes = format!("{} for {}", count(members.len(), "member"), count(assigned.len(), "partition"));

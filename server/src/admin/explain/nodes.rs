@@ -87,8 +87,25 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.drain(),
         node.corruption(),
         node.uploads(),
+        dead_letters(facts, id),
     ];
     findings.into_iter().flatten().chain(node.disks()).collect()
+}
+
+/// Returns the finding that share partitions on node `id` cannot write their dead letters.
+pub(super) fn dead_letters(facts: &Facts, id: i32) -> Option<Finding> {
+    let partitions = Some(facts.nodes.get(&id)?.faults.stalled_dead_letters).filter(|partitions| *partitions > 0)?;
+    let summary = format!("Node {id} cannot write the dead letters of {}.", count(partitions, "share partition"));
+    let finding = Finding::new(Cause::DeadLettersStalled, summary)
+        .detail(
+            "No record is lost, but a share group stops reading a partition once its failed records fill the window.",
+        )
+        .step("find the group and the reason in the node's log under \"dead-letter queue\"", None)
+        .step(
+            "check that the queue exists, has errors.deadletterqueue.group.enable=true, and accepts writes",
+            Command::ListTopics,
+        );
+    Some(finding)
 }
 
 fn unknown(facts: &Facts, id: i32) -> Finding {

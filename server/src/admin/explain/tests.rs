@@ -162,6 +162,11 @@ fn directories_are_offline_nearly_full_or_full() {
             StorageFaults { has_disk_failure: true, ..refusing() },
             "Node 1 refuses all writes, because a write to its disk has failed.",
         ),
+        (
+            dir(false, 50),
+            StorageFaults { stalled_dead_letters: 2, ..none() },
+            "Node 1 cannot write the dead letters of 2 share partitions.",
+        ),
         (dir(false, 50), StorageFaults { corrupt_ranges: 2, ..none() }, "Node 1 has 2 ranges of corrupt records."),
         (
             dir(false, 50),
@@ -229,12 +234,14 @@ fn kafka_group(state: &str, committed: i64, end: i64) -> GroupDescription {
         coordinator: 0,
         protocol_type: "consumer".into(),
         assignor: "range".into(),
+        not_ready_reason: None,
         members: vec![GroupMember {
             id: "m".into(),
             instance_id: None,
             client_id: "app".into(),
             host: "h".into(),
             assignment,
+            standby_tasks: Vec::new(),
         }],
         partitions: vec![partition],
         lag: None,
@@ -248,6 +255,7 @@ fn kafka_group(state: &str, committed: i64, end: i64) -> GroupDescription {
 #[test]
 fn groups_are_judged_by_two_descriptions() {
     let stable = |committed, end| kafka_group("Stable", committed, end);
+    let not_ready = || GroupDescription { not_ready_reason: Some("A topic is missing.".into()), ..stable(0, 5_000) };
     for (earlier, current, expected) in [
         // The lag of a consumer that keeps up varies, and a transaction marker leaves a lag of 1.
         (stable(1_000, 1_100), stable(1_200, 2_100), &[][..]),
@@ -257,6 +265,8 @@ fn groups_are_judged_by_two_descriptions() {
         (stable(0, 5_000), stable(100, 5_100), &[Cause::LagSteady]),
         (stable(0, 5_000), stable(900, 5_100), &[Cause::LagFalling]),
         (stable(0, 5_000), kafka_group("Reconciling", 0, 5_000), &[Cause::Rebalancing]),
+        (stable(9, 9), not_ready(), &[Cause::Rebalancing]),
+        (not_ready(), not_ready(), &[Cause::TopologyNotReady]),
         (kafka_group("Reconciling", 9, 9), stable(9, 9), &[]),
     ] {
         let groups = vec![GroupFacts { name: "billing".into(), current: Ok(current), earlier: Some(earlier) }];

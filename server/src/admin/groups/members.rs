@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::controller::topics as topic_rules;
 use engine::protocol::data::ConsumerProtocolAssignment;
-use engine::protocol::messages::{ConsumerGroupDescribeRequest, DescribeGroupsRequest, ShareGroupDescribeRequest};
+use engine::protocol::messages::streams_group_describe::Subtopology;
+use engine::protocol::messages::{
+    ConsumerGroupDescribeRequest, DescribeGroupsRequest, ShareGroupDescribeRequest, StreamsGroupDescribeRequest,
+};
 use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Str};
 
 use super::offsets::Positions;
-use super::{GroupDescription, GroupKind, GroupMember};
+use super::{GroupDescription, GroupKind, GroupMember, PARTITION_BYTES};
 use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, Results, Target, TopicPartition, check_resource};
 
 /// The longest id or name in a description, in bytes.
@@ -22,6 +25,8 @@ const MAX_TOPICS: usize = 500;
 const MAX_UNCHECKED_PARTITIONS: usize = 10_000;
 /// The memory for decoding an assignment, as a multiple of its size. The worst case is a list of empty topics.
 const ASSIGNMENT_FACTOR: usize = 32;
+/// The state of a streams group whose topics are missing or do not fit its topology.
+const NOT_READY: &str = "NotReady";
 
 type Groups = Results<String, GroupDescription>;
 
@@ -30,7 +35,7 @@ impl AdminClient {
     pub(super) fn group_members(&self, broker: i32, names: &[String]) -> AdminResult<Groups> {
         let not_found = |name: &String| (name.clone(), Err(AdminError::from_code(ErrorCode::GroupIdNotFound, None)));
         let mut groups: Groups = names.iter().map(not_found).collect();
-        for kind in [GroupKind::Classic, GroupKind::Consumer, GroupKind::Share] {
+        for kind in [GroupKind::Classic, GroupKind::Consumer, GroupKind::Share, GroupKind::Streams] {
             let is_missing = |name: &&String| groups[*name].as_ref().is_err_and(|it| it.kind == ErrorKind::NotFound);
             let missing: Vec<Str<'_>> = names.iter().filter(is_missing).map(|name| name.as_str().into()).collect();
             let found = match kind {
@@ -38,6 +43,7 @@ impl AdminClient {
                 GroupKind::Classic => self.classic_groups(broker, missing),
                 GroupKind::Consumer => self.consumer_groups(broker, missing),
                 GroupKind::Share => self.share_groups(broker, missing),
+                GroupKind::Streams => self.streams_groups(broker, missing),
             };
             // A broker without a protocol has no groups of it.
             let is_unsupported = |error: &AdminError| error.kind == ErrorKind::Unsupported;
@@ -164,6 +170,77 @@ impl AdminClient {
             Ok(groups)
         })
     }
+
+    /// A member's assignment is the input partitions of its active tasks.
+    fn streams_groups(&self, broker: i32, group_ids: Vec<Str<'_>>) -> AdminResult<Groups> {
+        let request = StreamsGroupDescribeRequest { group_ids, ..Default::default() };
+        let (mut groups, not_ready) = self.read(Target::Broker(broker), &request, 0..=1, |response| {
+            let mut groups = Groups::new();
+            let mut not_ready = Vec::new();
+            for it in &response.groups {
+                let subtopologies = Vec::from_iter(it.topology.iter().flat_map(|it| it.subtopologies.iter().flatten()));
+                let by_id = BTreeMap::from_iter(subtopologies.iter().map(|it| (&*it.subtopology_id, *it)));
+                let members = it.members.iter().map(|member| {
+                    let mut described = new_member(&member.member_id, &member.client_id, &member.client_host);
+                    described.instance_id = member.instance_id.as_deref().map(shortened);
+                    for tasks in &member.assignment.active_tasks {
+                        let Some(subtopology) = by_id.get(&*tasks.subtopology_id) else { continue };
+                        let repartition = subtopology.repartition_source_topics.iter().map(|it| &it.name);
+                        for topic in subtopology.source_topics.iter().chain(repartition) {
+                            self.reserve(topic.len() + tasks.partitions.len() * PARTITION_BYTES)?;
+                            described.assignment.insert(topic.to_string(), tasks.partitions.clone());
+                        }
+                    }
+                    for tasks in &member.assignment.standby_tasks {
+                        let id = shortened(&tasks.subtopology_id);
+                        self.reserve(tasks.partitions.len() * (id.len() + 2 * size_of::<String>()))?;
+                        described.standby_tasks.extend(tasks.partitions.iter().map(|index| format!("{id}_{index}")));
+                    }
+                    Ok(described)
+                });
+                let assignor = it.assignor_name.as_deref().unwrap_or_default();
+                let group = new_group(GroupKind::Streams, broker, &it.group_id, &it.group_state, assignor);
+                if group.state == NOT_READY {
+                    not_ready.push((group.name.clone(), required_topics(&subtopologies)));
+                }
+                let group = GroupDescription { members: members.collect::<AdminResult<_>>()?, ..group };
+                insert(&mut groups, ApiKey::StreamsGroupDescribe, group, it.error_code);
+            }
+            Ok((groups, not_ready))
+        })?;
+        for (name, [sources, internal]) in not_ready {
+            let reason = match (self.missing_topic(&sources)?, self.missing_topic(&internal)?) {
+                (Some(topic), _) => format!("The source topic {topic} does not exist."),
+                (_, Some(topic)) => format!(
+                    "The internal topic {topic} has not been created. The application's log has the reason, such as a \
+                     missing Create permission or too high a replication factor."
+                ),
+                _ => "The partition counts of its topics do not fit its topology, for example after partitions were \
+                      added. The application's log names the topic."
+                    .to_owned(),
+            };
+            groups.get_mut(&name).into_iter().flatten().for_each(|it| it.not_ready_reason = Some(reason.clone()));
+        }
+        Ok(groups)
+    }
+
+    fn missing_topic(&self, names: &[String]) -> AdminResult<Option<String>> {
+        for names in names.chunks(MAX_TOPICS) {
+            let mut found = self.find_topics(&Vec::from_iter(names.iter().map(String::as_str)))?.into_iter();
+            if let Some((name, _)) = found.find(|(_, it)| it.as_ref().is_err_and(|it| it.kind == ErrorKind::NotFound)) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the source topics and the internal topics of a topology.
+fn required_topics(subtopologies: &[&Subtopology<'_>]) -> [Vec<String>; 2] {
+    let sources = subtopologies.iter().flat_map(|it| &it.source_topics);
+    let internal =
+        subtopologies.iter().flat_map(|it| it.repartition_source_topics.iter().chain(&it.state_changelog_topics));
+    [sources.map(ToString::to_string).collect(), internal.map(|it| it.name.to_string()).collect()]
 }
 
 fn insert(groups: &mut Groups, api: ApiKey, mut group: GroupDescription, code: i16) {
@@ -197,7 +274,13 @@ fn new_group(kind: GroupKind, coordinator: i32, name: &str, state: &str, assigno
         kind,
         state: state.to_owned(),
         coordinator,
-        protocol_type: if kind == GroupKind::Share { "share" } else { "consumer" }.to_owned(),
+        protocol_type: match kind {
+            GroupKind::Classic | GroupKind::Consumer => "consumer",
+            GroupKind::Share => "share",
+            GroupKind::Streams => "streams",
+        }
+        .to_owned(),
+        not_ready_reason: None,
         assignor: shortened(assignor),
         members: Vec::new(),
         partitions: Vec::new(),
@@ -216,6 +299,7 @@ fn new_member(id: &str, client_id: &str, host: &str) -> GroupMember {
         client_id: shortened(client_id),
         host: shortened(host.trim_start_matches('/')),
         assignment: BTreeMap::new(),
+        standby_tasks: Vec::new(),
     }
 }
 

@@ -207,7 +207,7 @@ impl AdminClient {
             let by_topic = changes.chunk_by(|one, next| one.topic == next.topic).collect();
             let stored = match kind {
                 GroupKind::Share => self.alter_share_offsets(group, by_topic),
-                GroupKind::Classic | GroupKind::Consumer => self.commit_offsets(group, by_topic),
+                GroupKind::Classic | GroupKind::Consumer | GroupKind::Streams => self.commit_offsets(group, by_topic),
             };
             stored.map_err(|error| if index > 0 { partly_stored(error) } else { error })?;
         }

@@ -75,7 +75,7 @@ fn settings_that_would_weaken_membership_are_refused() {
                       controller.quorum.voters=1@a:9093,2@b:9093\n";
     let auto_join = format!("{controller}controller.quorum.auto.join.enable=true\n");
     read(&[], &format!("{auto_join}node.id=2")).expect("an initial voter has nothing to join");
-    assert!(read(&[], &format!("{auto_join}node.id=3")).unwrap_err().contains("add-controller 3"));
+    assert!(read(&[], &format!("{auto_join}node.id=3")).unwrap().cluster.unwrap().joins_voters);
     let migrating = format!("{controller}node.id=1\nzookeeper.metadata.migration.enable=true");
     assert!(read(&[], &migrating).unwrap_err().contains("MirrorMaker"));
 }
@@ -88,7 +88,6 @@ fn internal_and_newer_settings_are_accepted_outside_properties_files() {
         "group.share.enable=true",
         "group.coordinator.append.linger.ms=-1",
         "group.streams.initial.rebalance.delay.ms=0",
-        "cordoned.log.dirs=*",
     ] {
         let configs = read(&["--set", setting], "").unwrap().static_configs();
         broker_configs::Settings::new(1, configs).expect(setting);

@@ -87,7 +87,8 @@ impl Call {
     fn encode(&self, prefix: &str, value: &impl Serialize, suffix: &str) -> ApiResult<Bytes> {
         let bytes = to_json(prefix, value, suffix, &|bytes| match &self.admin {
             Some(admin) if !self.is_change => admin.reserve(bytes),
-            // A change that has been made must not be reported as failed. Its response is about as large as its request.
+            // A change that has been made must not be reported as failed. Its response is about as large as its
+            // request.
             _ => {
                 self.memory.force_reserve(bytes);
                 Ok(())

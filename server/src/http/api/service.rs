@@ -46,8 +46,8 @@ use crate::runtime;
 pub(super) const PREFIX: &str = "/api/v1";
 pub(super) const CSRF_HEADER: &str = "x-csrf-token";
 
-/// The largest body of a request. It is also at most the memory budget divided by [`BODY_DIVISOR`], so that slow uploads
-/// leave half of the budget to other requests.
+/// The largest body of a request. It is also at most the memory budget divided by [`BODY_DIVISOR`], so that slow
+/// uploads leave half of the budget to other requests.
 const MAX_BODY_BYTES: usize = 4 << 20;
 const BODY_DIVISOR: usize = 8;
 /// The largest body that needs neither an identity nor a permit.
@@ -212,8 +212,8 @@ impl Api {
     }
 
     /// Returns the identity of a session, of the Authorization header, of a certificate, or the anonymous one, in this
-    /// order. A session or header that is not valid is an error, so that a request never runs with fewer permissions than
-    /// its sender assumes.
+    /// order. A session or header that is not valid is an error, so that a request never runs with fewer permissions
+    /// than its sender assumes.
     async fn authenticate(
         &self,
         request: &Parts,

@@ -159,6 +159,9 @@ impl<'a> Values<'a> {
         let is_usually_empty = match &*field.name {
             "Assignments" => self.api != ApiKey::SyncGroup,
             "TopicPartitions" => self.api == ApiKey::ConsumerGroupHeartbeat,
+            "SourceTopicRegex" | "ActiveTasks" | "StandbyTasks" | "WarmupTasks" | "TopicConfigs"
+            | "CopartitionGroups" => true,
+            "RepartitionSourceTopics" | "RepartitionSinkTopics" => true,
             "AcknowledgementBatches" => !self.episode.numbers.contains_key("ShareSessionEpoch"),
             name => {
                 name.contains("Filter") && name != "Filters" || ["ForgottenTopicsData", "Deletions"].contains(&name)
@@ -176,6 +179,8 @@ impl<'a> Values<'a> {
     pub(super) fn is_null(&mut self, field: &Field) -> bool {
         match &*field.name {
             _ if self.long_arrays.iter().any(|(long, _)| std::ptr::eq(*long, field)) => false,
+            "Topology" => self.episode.numbers.get("MemberEpoch").is_some_and(|epoch| *epoch != 0),
+            "ActiveTasks" | "StandbyTasks" | "WarmupTasks" => false,
             "GroupInstanceId" | "InstanceId" => !self.episode.is_static_member,
             "TransactionalId" => self.api == ApiKey::Produce && !self.episode.numbers.contains_key("ProducerId"),
             "Records" | "GroupId" | "MemberId" | "Value" | "SubscribedTopicNames" | "TopicPartitions" => false,
@@ -240,6 +245,8 @@ impl<'a> Values<'a> {
             "GroupInstanceId" | "InstanceId" => self.numbered(&episode.member, place),
             "ProtocolType" => "consumer".to_owned(),
             "ProtocolName" => episode.text.clone(),
+            "Name" if self.api == ApiKey::StreamsGroupHeartbeat => self.numbered("changelog", place),
+            "SourceTopics" => self.topic(place),
             "Name" if self.api == ApiKey::JoinGroup => self.numbered(&episode.text, place),
             "SubscribedTopicRegex" | "TransactionalIdPattern" => {
                 let patterns = [".*", "t.*|w.*", "(?:.{1000}){30}", "txn-.(?:(?:a?){1000}){40}", ".*a[ab]{999}c?"];
@@ -282,6 +289,7 @@ impl<'a> Values<'a> {
             "GenerationIdOrMemberEpoch" => known("MemberEpoch", known("GenerationId", -1)),
             "MemberEpoch" | "SessionId" | "ShareSessionEpoch" => known(name, 0),
             "SessionEpoch" => i64::from(known("SessionId", 0) != 0),
+            "Partitions" if place.parent == "TopicInfo" => 0,
             "Index" | "Partition" | "Partitions" | "PartitionIndex" | "PartitionIndexes" => index,
             "FirstOffset" | "LastOffset" | "ProducerIdFilters" => index,
             "SessionTimeoutMs" | "TransactionTimeoutMs" => *self.rng.pick(&[200, 600_000, 600_000]),

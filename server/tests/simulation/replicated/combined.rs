@@ -7,6 +7,7 @@
 //! | [`history`] | The checker: which records exist, which may be deleted, and which a consumer may receive |
 //! | [`disk_limit`] | The checker's rule for `--max-disk` |
 //! | [`producers`], [`consumers`], [`share_consumer`], [`operator`] | The clients |
+//! | [`dead_letters`] | The check that each rejected record has a dead letter |
 //! | [`audit`] | The checks after the faults have stopped |
 //!
 //! A seed runs one cluster, or with [`Feature::Restore`] up to three, each of which restores its predecessor from the
@@ -20,6 +21,7 @@
 
 mod audit;
 mod consumers;
+mod dead_letters;
 mod disk_limit;
 pub(crate) mod features;
 mod history;

@@ -32,6 +32,7 @@ use testkit::CapturedLog;
 use crate::wire::admin::{ALLOW_IF_NO_ACL, acl, appended, fetch, quota};
 use crate::wire::harness::{Client, TestBroker, topic};
 use crate::wire::share_groups::limits as share_limits;
+use crate::wire::streams_groups::{join_request, word_count};
 
 /// Long enough for every core to sample its limits, and for core 0 to log them afterwards.
 const SAMPLING_DELAY: Duration = Duration::from_millis(2_100);
@@ -47,6 +48,7 @@ fn test_of(limit: Limit) -> fn() {
         Limit::ClassicGroupMembers => classic_group_members,
         Limit::ConsumerGroupMembers => consumer_group_members,
         Limit::ShareGroupMembers => share_limits::members,
+        Limit::StreamsGroupMembers => streams_group_members,
         Limit::TransactionalIdBytes => transactional_ids,
         Limit::ProducerBytes => producers,
         Limit::OpenTransactions => open_transactions,
@@ -236,6 +238,17 @@ fn consumer_group_members() {
         assert_eq!((summary.usage.used, &*summary.largest), (5, "g"));
         assert_eq!(heartbeat(&mut client, "m0", 0, -2).await, 0);
         assert_eq!(heartbeat(&mut client, "restarted", 0, 0).await, 0, "a static member can restart");
+    });
+}
+
+#[test]
+fn streams_group_members() {
+    observe(&[("group.streams.max.size", "5")], |observer, mut client| async move {
+        observer.assert_quiet(Limit::StreamsGroupMembers).await;
+        let join = async |n| client.request(&join_request(&format!("m{n}"), word_count()), 1).await.error_code;
+        fill(E::GroupMaxSizeReached, join).await;
+        let summary = observer.assert_reached(Limit::StreamsGroupMembers, "group.streams.max.size").await;
+        assert_eq!((summary.usage.used, &*summary.largest), (5, "g"));
     });
 }
 

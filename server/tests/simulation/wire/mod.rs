@@ -14,5 +14,6 @@ mod limits;
 mod order;
 pub(crate) mod share_groups;
 mod shared_reads;
+mod streams_groups;
 pub(crate) mod subscriptions;
 mod tiered;

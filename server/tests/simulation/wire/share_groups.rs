@@ -1,5 +1,6 @@
 //! Share group tests on a simulated broker: record delivery, acknowledgements and durability across power loss.
 
+mod dead_letters;
 mod lag;
 pub(crate) mod limits;
 mod locks;
@@ -312,9 +313,9 @@ fn share_groups_are_enabled_in_a_new_cluster_and_can_be_disabled() {
         let request = ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() };
         let versions = client.request(&request, 4).await;
         let finalized = versions.finalized_features.iter().find(|feature| &*feature.name == "share.version");
-        assert_eq!(finalized.map(|feature| feature.max_version_level), Some(1));
-        let dead_letter_queues = client.request(&feature("share.version", 2, 1), 2).await;
-        assert_eq!(dead_letter_queues.error_code, E::InvalidUpdateVersion.code());
+        assert_eq!(finalized.map(|feature| feature.max_version_level), Some(2));
+        let unknown_level = client.request(&feature("share.version", 3, 1), 2).await;
+        assert_eq!(unknown_level.error_code, E::InvalidUpdateVersion.code());
         assert_eq!(client.request(&feature("share.version", 0, 2), 2).await.error_code, 0);
     });
     broker.restart();

@@ -135,7 +135,7 @@ impl View<'_> {
             let state = match broker.id {
                 id if Some(id) == leaving => BrokerState::Leaving,
                 id if image.is_fenced(id) => BrokerState::Down,
-                id if image.operations.is_drained(id) => BrokerState::Drained,
+                id if !image.accepts_replicas(id) => BrokerState::Drained,
                 _ => BrokerState::Eligible,
             };
             let promised = incoming.get(&broker.id).copied().unwrap_or(0);
@@ -381,7 +381,7 @@ impl View<'_> {
                 states.filter(|state| state.adding.contains(node)).count() as u64,
                 "move(s) to this node will be reverted, and their operation may have to wait until it is undrained.",
             );
-            let usable = image.brokers.keys().filter(|id| *id != node && !image.operations.is_drained(**id)).count();
+            let usable = image.brokers.keys().filter(|id| *id != node && image.accepts_replicas(**id)).count();
             if usable < USUAL_REPLICATION_FACTOR {
                 warnings.push(format!("Until the node is undrained, new topics can have at most {usable} replica(s)."));
             }

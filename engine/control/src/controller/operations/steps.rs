@@ -264,7 +264,7 @@ enum Begun {
 fn begin(context: &mut Context<'_>, planned: &Move) -> Option<Begun> {
     let (image, id) = (context.image, planned.id);
     let current = image.partition(id.topic_id, id.partition)?;
-    let is_usable = |broker| !image.is_fenced(broker) && !image.operations.is_drained(broker);
+    let is_usable = |broker| !image.is_fenced(broker) && image.accepts_replicas(broker);
     let is_distinct = !planned.to.is_empty() && BTreeSet::from_iter(&planned.to).len() == planned.to.len();
     let is_current =
         target_of(current) == planned.from && !image.operations.moves.contains_key(&(id.topic_id, id.partition));

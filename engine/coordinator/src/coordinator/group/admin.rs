@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Group, GroupContext, GroupCoordinator, GroupReply, GroupRequest, classic};
+use super::{Group, GroupContext, GroupCoordinator, GroupReply, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
@@ -42,25 +42,18 @@ impl GroupCoordinator {
     pub(super) fn list(&self, states: &BTreeSet<String>, types: &BTreeSet<String>) -> Vec<ListedGroup<'static>> {
         let is_wanted =
             |wanted: &BTreeSet<String>, name: &str| wanted.is_empty() || wanted.contains(&name.to_ascii_lowercase());
-        let listed = self.groups.iter().map(|(id, group)| match group {
-            Group::Classic(group) => ListedGroup {
+        let listed = self.groups.iter().map(|(id, group)| {
+            let (protocol_type, state, group_type) = match_group!(
+                group,
+                group => (group.protocol_type().unwrap_or_default(), group.state().name(), "classic"),
+                group => (group.type_name(), group.state(), group.type_name())
+            );
+            ListedGroup {
                 group_id: id.clone().into(),
-                protocol_type: group.protocol_type().unwrap_or_default().to_owned().into(),
-                group_state: group.state().name().into(),
-                group_type: "classic".into(),
-            },
-            Group::Consumer(group) => ListedGroup {
-                group_id: id.clone().into(),
-                protocol_type: classic::CONSUMER.into(),
-                group_state: group.state().into(),
-                group_type: "consumer".into(),
-            },
-            Group::Share(group) => ListedGroup {
-                group_id: id.clone().into(),
-                protocol_type: "share".into(),
-                group_state: group.state().into(),
-                group_type: "share".into(),
-            },
+                protocol_type: protocol_type.to_owned().into(),
+                group_state: state.into(),
+                group_type: group_type.into(),
+            }
         });
         listed.filter(|group| is_wanted(states, &group.group_state) && is_wanted(types, &group.group_type)).collect()
     }
@@ -104,13 +97,7 @@ impl GroupCoordinator {
         match self.groups.get_mut(id) {
             _ if step.is_full() => return,
             None => return,
-            Some(Group::Classic(group)) => step.records.push(group.tombstone()),
-            Some(Group::Consumer(group)) => {
-                group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
-            }
-            Some(Group::Share(group)) => {
-                group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
-            }
+            Some(group) => group.write_tombstones(&mut GroupContext { context, config: &self.config, step }),
         }
         self.remove_group(id);
     }

@@ -247,19 +247,12 @@ impl Baselines {
 impl Group {
     /// Returns the names of the topics to which the members are known to subscribe.
     fn subscribed_topics(&self) -> BTreeSet<&str> {
-        match self {
-            Group::Classic(group) => group.subscribed().collect(),
-            Group::Consumer(group) => group.subscribed().collect(),
-            Group::Share(group) => group.subscribed().collect(),
-        }
+        match_group!(self, group => group.subscribed().collect())
     }
 
     /// Returns true if the group has members, and [`Group::subscribed_topics`] covers all of them.
     fn has_settled_members(&self) -> bool {
-        match self {
-            Group::Classic(group) => group.state() == ClassicGroupState::Stable,
-            Group::Consumer(_) | Group::Share(_) => !self.is_empty(),
-        }
+        match_group!(self, group => group.state() == ClassicGroupState::Stable, group => !group.is_empty())
     }
 }
 
@@ -273,6 +266,7 @@ impl GroupCoordinator {
             GroupRequest::Sync(request) => &request.group_id,
             GroupRequest::Leave(request) => &request.group_id,
             GroupRequest::ConsumerHeartbeat { request, .. } => &request.group_id,
+            GroupRequest::StreamsHeartbeat { request, .. } => &request.group_id,
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => &request.group_id,
             GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => group,
             GroupRequest::Commit { request, .. }

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::membership::millis;
 use super::subscriptions::TopicNames;
 use super::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Record, Ticket};
@@ -936,8 +937,4 @@ pub(super) fn protocols_of(request: &JoinGroupRequest<'_>) -> Vec<(String, Bytes
 /// Returns the request's rebalance timeout. JoinGroup v0 has none and uses the session timeout.
 pub(super) fn rebalance_timeout(request: &JoinGroupRequest<'_>) -> i32 {
     if request.rebalance_timeout_ms >= 0 { request.rebalance_timeout_ms } else { request.session_timeout_ms }
-}
-
-fn millis(timeout_ms: i32) -> u64 {
-    u64::try_from(timeout_ms).unwrap_or(0)
 }

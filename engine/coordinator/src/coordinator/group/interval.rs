@@ -1,4 +1,4 @@
-//! The assignment interval of consumer groups and share groups (KIP-1263).
+//! The assignment interval of consumer groups, share groups and streams groups (KIP-1263).
 //!
 //! A group computes at most one target assignment per interval, so that many members that join or leave together cause
 //! few assignments. Until then, members reconcile towards the previous target, and a new member has no partitions.
@@ -10,6 +10,8 @@ pub struct AssignmentIntervals {
     pub consumer_ms: u64,
     /// `group.share.assignment.interval.ms`.
     pub share_ms: u64,
+    /// `group.streams.assignment.interval.ms`.
+    pub streams_ms: u64,
 }
 
 /// Measures the time since a group's last target assignment. The time is not stored, so a group that was just loaded

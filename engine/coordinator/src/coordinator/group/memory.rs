@@ -5,13 +5,12 @@
 
 use bytes::Bytes;
 
-use super::assignor::Assignment;
 use super::read_only::WriteScope;
 use super::share::requests::ShareGroupRequest;
 use super::sizes::GroupSize;
 use super::{Client, Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
-use crate::memory::heap::{block_bytes, entry_bytes, map_bytes, node_bytes, shared_bytes, tree_bytes};
+use crate::memory::heap::{block_bytes, entry_bytes, node_bytes, shared_bytes};
 use crate::protocol::ErrorCode;
 use crate::stats::limits::Limit;
 
@@ -32,11 +31,6 @@ const GROUP_BYTES: usize = entry_bytes::<String, Group>()
 const GROUP_ID_COPIES: usize = 6;
 /// Memory of the first nodes of the coordinator's maps, in bytes.
 const ROOT_BYTES: usize = node_bytes::<String, Group>() + 6 * node_bytes::<String, u64>();
-
-/// Returns the memory of an assignment, in bytes.
-pub(super) fn assignment_memory(assignment: &Assignment) -> usize {
-    map_bytes(assignment) + assignment.values().map(|all| tree_bytes::<i32, ()>(all.len())).sum::<usize>()
-}
 
 /// Returns the memory of the protocols of a classic member, in bytes.
 pub(super) fn protocols_memory(protocols: &[(String, Bytes)]) -> usize {
@@ -95,13 +89,20 @@ impl GroupCoordinator {
                 return GROWTH_BYTES + 3 * assignments.sum::<usize>() + self.group_bytes(id);
             }
             GroupRequest::ConsumerHeartbeat { request, client, resolved_regex, .. } => {
-                let own_bytes = super::heartbeat_record_bytes(request, client);
+                let own_bytes = super::consumer::heartbeat_record_bytes(request, client);
                 match (group, resolved_regex) {
                     (Some(Group::Consumer(group)), None) if group.is_keep_alive(request, client) => return 0,
                     // An upgrade parses the subscriptions of all members.
                     (Some(Group::Classic(_)), _) => own_bytes + self.group_bytes(id),
                     _ => own_bytes,
                 }
+            }
+            GroupRequest::StreamsHeartbeat { request, client, .. } => {
+                return match group {
+                    Some(Group::Streams(group)) if group.is_keep_alive(request, client) => 0,
+                    // The growth depends on the topology, so the request is undone if it has taken too much.
+                    _ => usize::MAX,
+                };
             }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
@@ -156,17 +157,23 @@ impl GroupCoordinator {
     ///
     /// Part of the coordinator's memory is reserved for such requests, so that new clients cannot starve existing ones.
     fn is_from_existing_client(&self, request: &GroupRequest) -> bool {
-        let is_member = |group: &str, member: &str, instance: Option<&str>| match self.groups.get(group) {
-            Some(Group::Classic(group)) => !member.is_empty() || group.static_member_id(instance).is_some(),
-            Some(Group::Consumer(group)) => group.has_member(member, instance),
-            Some(Group::Share(group)) => group.deadline_of(member).is_some(),
-            None => false,
+        let is_member = |group: &str, member: &str, instance: Option<&str>| {
+            self.groups.get(group).is_some_and(|group| {
+                match_group!(
+                    group,
+                    group => !member.is_empty() || group.static_member_id(instance).is_some(),
+                    group => group.has_member(member, instance)
+                )
+            })
         };
         match request {
             GroupRequest::Join { request, .. } => {
                 is_member(&request.group_id, &request.member_id, request.group_instance_id.as_deref())
             }
             GroupRequest::ConsumerHeartbeat { request, .. } => {
+                is_member(&request.group_id, &request.member_id, request.instance_id.as_deref())
+            }
+            GroupRequest::StreamsHeartbeat { request, .. } => {
                 is_member(&request.group_id, &request.member_id, request.instance_id.as_deref())
             }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
@@ -189,11 +196,13 @@ impl GroupCoordinator {
     ) -> Step {
         let may_exceed = self.max_growth(context, id, &request) > context.memory_left;
         let memory_error = request.memory_error(context.max_record_bytes);
-        let is_heartbeat = request.bypasses_backpressure();
+        // A streams group also keeps state that no record holds.
+        let may_grow_without_records =
+            !request.bypasses_backpressure() || may_exceed && matches!(request, GroupRequest::StreamsHeartbeat { .. });
         let before = if may_exceed { self.groups.get(id).cloned() } else { None };
         let bytes_before = self.total_group_bytes;
         let step = self.dispatch(context, ticket, request);
-        if !is_heartbeat || !step.records.is_empty() {
+        if may_grow_without_records || !step.records.is_empty() {
             self.update_memory_usage(id);
         }
         if !may_exceed || self.total_group_bytes <= bytes_before.saturating_add(context.memory_left) {
@@ -228,11 +237,7 @@ impl GroupCoordinator {
 impl Group {
     /// Frees the group's empty maps, and returns an upper limit on its memory use, in bytes.
     fn measure(&mut self, id: &str) -> usize {
-        let bytes = match self {
-            Group::Classic(group) => group.measure(),
-            Group::Consumer(group) => group.measure(),
-            Group::Share(group) => group.measure(),
-        };
+        let bytes = match_group!(self, group => group.measure());
         GROUP_BYTES + GROUP_ID_COPIES * block_bytes(id.len()) + bytes
     }
 }

@@ -1,10 +1,27 @@
 //! The group coordinator: the groups and committed offsets of one `__consumer_offsets` partition.
 //!
 //! This module validates requests and routes them to their group. `classic` implements the protocol with client-side
-//! assignment, [`consumer`] the protocol with broker-side assignment (KIP-848), and [`share`] share groups (KIP-932). A
-//! group exists as long as it has members, offsets or a record in the log.
+//! assignment, [`consumer`] the protocol with broker-side assignment (KIP-848), [`share`] share groups (KIP-932),
+//! and [`streams`] streams groups (KIP-1071). The last three share `membership`. A group exists as long as it has
+//! members, offsets or a record in the log.
 //!
 //! Invariant: after each request, the group has a timer at or before its next deadline.
+
+/// Evaluates `$all` with `$name` bound to the contents of any [`Group`], or else `$classic` for a classic group and
+/// `$other` for the types that share [`Membership`].
+macro_rules! match_group {
+    ($group:expr, $name:pat => $all:expr) => {
+        match_group!($group, $name => $all, $name => $all)
+    };
+    ($group:expr, $classic_name:pat => $classic:expr, $name:pat => $other:expr) => {
+        match $group {
+            Group::Classic($classic_name) => $classic,
+            Group::Consumer($name) => $other,
+            Group::Share($name) => $other,
+            Group::Streams($name) => $other,
+        }
+    };
+}
 
 mod admin;
 pub mod assignor;
@@ -13,6 +30,7 @@ pub(crate) mod classic;
 pub mod config;
 pub mod consumer;
 pub mod interval;
+mod membership;
 mod memory;
 mod offset_requests;
 pub mod positions;
@@ -22,6 +40,7 @@ mod replay;
 pub mod share;
 mod sizes;
 mod snapshot;
+pub mod streams;
 mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +64,8 @@ use crate::protocol::messages::list_groups::ListedGroup;
 use crate::protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
 use crate::protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use crate::protocol::messages::streams_group_describe::DescribedGroup as DescribedStreamsGroup;
+use crate::protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use crate::protocol::{ErrorCode, Uuid};
@@ -52,12 +73,14 @@ use baselines::{BaselineOffsets, Baselines};
 use classic::ClassicGroup;
 use config::GroupConfig;
 use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
-use consumer::{ConsumerGroup, GroupError};
+use consumer::{Consumer, ConsumerGroup};
+use membership::{MEMBER_RECORD_OVERHEAD_BYTES, Membership, Protocol, check_record_size};
 use positions::GroupPositions;
 use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
 use sizes::{GroupSize, GroupSizes};
 use snapshot::SnapshotCursor;
+use streams::{StreamsGroup, StreamsHeartbeatReply};
 
 /// The total memory of the groups whose timers one step handles, in bytes. It limits the work and the replies.
 const MAX_TICK_BYTES: usize = 4 << 20;
@@ -70,6 +93,10 @@ pub struct Client {
     /// The client's address with a leading slash, as Java formats it.
     pub host: String,
 }
+
+/// The error code and message with which a group request is rejected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupError(pub ErrorCode, pub String);
 
 /// A predicate that returns true if the client is authorized to see the named topic.
 type TopicPredicate = dyn Fn(&str) -> bool + Send + Sync;
@@ -179,6 +206,17 @@ pub enum GroupRequest {
     ConsumerDescribe(Vec<String>),
     /// A share group request.
     Share(ShareGroupRequest),
+    /// StreamsGroupHeartbeat (KIP-1071). The caller has checked the names of the topology's topics.
+    StreamsHeartbeat {
+        /// The decoded request.
+        request: Box<StreamsGroupHeartbeatRequest<'static>>,
+        /// The API version of the request.
+        version: i16,
+        /// The client that sent the request.
+        client: Client,
+    },
+    /// StreamsGroupDescribe for these group ids. The reply keeps their order.
+    StreamsDescribe(Vec<String>),
     /// Asks for the committed offsets and baselines of the group with this id.
     Positions(String),
     /// Stores the offsets of baselines.
@@ -219,6 +257,10 @@ pub enum GroupReply {
     ConsumerDescribe(Vec<DescribedConsumerGroup<'static>>),
     /// The reply to a share group request.
     Share(ShareGroupReply),
+    /// The StreamsGroupHeartbeat response, and the topics to create.
+    StreamsHeartbeat(Box<StreamsHeartbeatReply>),
+    /// One description per requested streams group.
+    StreamsDescribe(Vec<DescribedStreamsGroup<'static>>),
     /// The group's positions, or `None` if the group does not exist.
     Positions(Option<GroupPositions>),
     /// The offsets are stored.
@@ -236,45 +278,36 @@ pub(crate) struct GroupContext<'a, 'c> {
 }
 
 #[derive(Debug, Clone)]
-enum Group {
+pub(crate) enum Group {
     Classic(ClassicGroup),
     Consumer(ConsumerGroup),
     Share(ShareGroup),
+    Streams(StreamsGroup),
 }
 
 impl Group {
     fn deadline(&self) -> Option<u64> {
-        match self {
-            Group::Classic(group) => group.deadline(),
-            Group::Consumer(group) => group.deadline(),
-            Group::Share(group) => group.deadline(),
-        }
+        match_group!(self, group => group.deadline())
     }
 
     fn is_empty(&self) -> bool {
-        match self {
-            Group::Classic(group) => group.state() == classic::ClassicGroupState::Empty,
-            Group::Consumer(group) => group.is_empty(),
-            Group::Share(group) => group.is_empty(),
-        }
+        match_group!(self, group => group.state() == classic::ClassicGroupState::Empty, group => group.is_empty())
     }
 
     fn is_subscribed_to(&self, topic: &str) -> bool {
-        match self {
-            Group::Classic(group) => group.is_subscribed_to(topic),
-            Group::Consumer(group) => group.is_subscribed_to(topic),
-            Group::Share(group) => group.is_subscribed_to(topic),
-        }
+        match_group!(self, group => group.is_subscribed_to(topic))
+    }
+
+    /// Writes the tombstones that delete an empty group.
+    fn write_tombstones(&mut self, cx: &mut GroupContext<'_, '_>) {
+        match_group!(self, group => cx.step.records.push(group.tombstone()), group => group.write_tombstones(cx));
     }
 
     /// Returns the time from which `offsets.retention.minutes` is counted for an offset committed at
     /// `commit_timestamp`. Returns `None` if offsets cannot expire in the group's current state, for example while a
     /// classic group is rebalancing.
     fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
-        match self {
-            Group::Classic(group) => group.retention_start(commit_timestamp),
-            Group::Consumer(_) | Group::Share(_) => Some(commit_timestamp),
-        }
+        match_group!(self, group => group.retention_start(commit_timestamp), _ => Some(commit_timestamp))
     }
 }
 
@@ -406,6 +439,16 @@ impl GroupCoordinator {
                 step.reply(ticket, GroupReply::ConsumerDescribe(groups));
             }
             GroupRequest::Share(request) => self.handle_share(context, &mut step, ticket, request),
+            GroupRequest::StreamsHeartbeat { request, version, client } => {
+                let reply = self.streams_heartbeat(context, &mut step, &request, (&client, version));
+                step.reply(ticket, GroupReply::StreamsHeartbeat(Box::new(reply.unwrap_or_else(Into::into))));
+            }
+            GroupRequest::StreamsDescribe(ids) => {
+                step.reply(
+                    ticket,
+                    GroupReply::StreamsDescribe(ids.iter().map(|id| self.describe_streams(id)).collect()),
+                );
+            }
             GroupRequest::Positions(id) => {
                 step.reply(ticket, GroupReply::Positions(self.positions_of(context.topics, &id)));
             }
@@ -430,6 +473,37 @@ impl GroupCoordinator {
         let deadline = group.deadline();
         self.schedule(id, deadline);
         Some(result)
+    }
+
+    /// Runs `act`, the heartbeat of a member, on a group with protocol `P`.
+    fn with_member<P: Protocol, T>(
+        &mut self,
+        context: &mut Context<'_>,
+        step: &mut Step,
+        [id, member_id]: [&str; 2],
+        act: impl FnOnce(&mut Membership<P>, &mut GroupContext<'_, '_>) -> Result<T, GroupError>,
+    ) -> Result<T, GroupError> {
+        let group = match self.groups.get_mut(id).map(P::of) {
+            Some(Some(group)) => group,
+            Some(None) => {
+                return membership::fail(ErrorCode::GroupIdNotFound, admin::not_found_message(id, true, P::NAME));
+            }
+            None => {
+                let (initial, rest) = P::NAME.split_at(1);
+                let reason = format!("{}{rest} group {id} not found.", initial.to_uppercase());
+                return membership::fail(ErrorCode::GroupIdNotFound, reason);
+            }
+        };
+        let members = group.len();
+        let result = act(group, &mut GroupContext { context, config: &self.config, step });
+        let deadline = group.deadline_of(member_id);
+        let has_shrunk = group.len() < members;
+        self.schedule_by(id, deadline);
+        if has_shrunk {
+            self.downgrade_if_classic(context, step, id, false);
+        }
+        self.remove_if_unused(id);
+        result
     }
 
     /// Ensures that the group's timer fires no later than `deadline`.
@@ -460,12 +534,7 @@ impl GroupCoordinator {
 
     /// Removes the group from memory if it has no members, no committed offsets and no records in `__consumer_offsets`.
     fn remove_if_unused(&mut self, id: &str) {
-        let is_unused = match self.groups.get(id) {
-            Some(Group::Classic(group)) => group.is_unused(),
-            Some(Group::Consumer(group)) => group.is_unused(),
-            Some(Group::Share(group)) => group.is_unused(),
-            None => false,
-        };
+        let is_unused = self.groups.get(id).is_some_and(|group| match_group!(group, group => group.is_unused()));
         if is_unused && !self.offsets.has_any(id) {
             self.remove_group(id);
         }
@@ -508,11 +577,11 @@ impl GroupCoordinator {
                 group.join(cx, ticket, request, version, client);
                 Ok(())
             }
-            Group::Consumer(_) if join_record_bytes(request) + client.id.len() > cx.context.max_record_bytes => {
-                Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()))
+            Group::Consumer(group) => {
+                check_record_size(join_record_bytes(request) + client.id.len(), cx.context.max_record_bytes)?;
+                group.join(cx, ticket, request, version, &client)
             }
-            Group::Consumer(group) => group.join(cx, ticket, request, version, &client),
-            Group::Share(_) => Err(GroupError(ErrorCode::InconsistentGroupProtocol, String::new())),
+            Group::Share(_) | Group::Streams(_) => Err(GroupError(ErrorCode::InconsistentGroupProtocol, String::new())),
         });
         if let Some(Err(GroupError(error, _))) = joined {
             let response = JoinGroupResponse { error_code: error.code(), ..Default::default() };
@@ -522,9 +591,9 @@ impl GroupCoordinator {
         self.remove_if_unused(id);
     }
 
-    /// Replaces an empty consumer group with a classic group, so that a classic member can join.
+    /// Replaces an empty consumer group or streams group with a classic group, so that a classic member can join.
     fn convert_empty_to_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
-        if let Some(Group::Consumer(group)) = self.groups.get_mut(id)
+        if let Some(group @ (Group::Consumer(_) | Group::Streams(_))) = self.groups.get_mut(id)
             && group.is_empty()
         {
             group.write_tombstones(&mut GroupContext { context, config: &self.config, step });
@@ -594,26 +663,12 @@ impl GroupCoordinator {
         (client, resolved_regex): (&Client, Option<&ResolvedRegex>),
     ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let id = &*request.group_id;
-        check_consumer_heartbeat(&self.config, request)?;
-        if heartbeat_record_bytes(request, client) > context.max_record_bytes {
-            return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
-        }
+        consumer::check_heartbeat(&self.config, request)?;
+        check_record_size(consumer::heartbeat_record_bytes(request, client), context.max_record_bytes)?;
         self.ensure_consumer_group(context, step, request, resolved_regex)?;
-        let mut cx = GroupContext { context, config: &self.config, step };
-        let Some(Group::Consumer(group)) = self.groups.get_mut(id) else {
-            let reason = format!("Group {id} is not a consumer group.");
-            return Err(GroupError(ErrorCode::GroupIdNotFound, reason));
-        };
-        let members = group.len();
-        let result = group.heartbeat(&mut cx, request, client, resolved_regex);
-        let deadline = group.deadline_of(&request.member_id);
-        let has_shrunk = group.len() < members;
-        self.schedule_by(id, deadline);
-        if has_shrunk {
-            self.downgrade_if_classic(context, step, id, false);
-        }
-        self.remove_if_unused(id);
-        result
+        self.with_member::<Consumer, _>(context, step, [id, &request.member_id], |group, cx| {
+            group.heartbeat(cx, request, client, resolved_regex)
+        })
     }
 
     /// Creates the consumer group for a joining member, or converts the existing classic group.
@@ -627,7 +682,7 @@ impl GroupCoordinator {
         let id = &*request.group_id;
         let mut cx = GroupContext { context, config: &self.config, step };
         let group = match self.groups.get_mut(id) {
-            Some(Group::Consumer(_) | Group::Share(_)) => return Ok(()),
+            Some(Group::Consumer(_) | Group::Share(_) | Group::Streams(_)) => return Ok(()),
             _ if request.member_epoch != 0 => {
                 return Err(GroupError(ErrorCode::GroupIdNotFound, format!("Consumer group {id} not found.")));
             }
@@ -640,10 +695,7 @@ impl GroupCoordinator {
                         ConsumerGroup::new(id)
                     }
                     Some(Group::Classic(group)) => ConsumerGroup::from_classic(&mut cx, group)?,
-                    Some(Group::Consumer(_) | Group::Share(_)) => {
-                        unreachable!("tried to convert a consumer group or share group as if it were a classic group")
-                    }
-                    None => ConsumerGroup::new(id),
+                    _ => ConsumerGroup::new(id),
                 }
             }
         };
@@ -664,7 +716,7 @@ impl GroupCoordinator {
             match group {
                 Group::Classic(group) => group.sync(cx, ticket, request),
                 Group::Consumer(group) => group.sync(cx, ticket, request),
-                Group::Share(_) => return false,
+                Group::Share(_) | Group::Streams(_) => return false,
             }
             true
         });
@@ -689,7 +741,7 @@ impl GroupCoordinator {
                 self.schedule_by(&request.group_id, deadline);
                 error
             }
-            Some(Group::Share(_)) | None => ErrorCode::UnknownMemberId,
+            Some(Group::Share(_) | Group::Streams(_)) | None => ErrorCode::UnknownMemberId,
         }
     }
 
@@ -705,7 +757,7 @@ impl GroupCoordinator {
         let members = self.with_group(context, step, &request.group_id, |group, cx| match group {
             Group::Classic(group) => group.leave(cx, &request.members),
             Group::Consumer(group) => group.leave_classic(cx, &request.members),
-            Group::Share(_) => Vec::new(),
+            Group::Share(_) | Group::Streams(_) => Vec::new(),
         });
         let members = members.filter(|members| !members.is_empty() || request.members.is_empty());
         let unknown = || {
@@ -728,65 +780,7 @@ impl GroupCoordinator {
 fn join_record_bytes(request: &JoinGroupRequest<'_>) -> usize {
     // Count the metadata twice: the topic names in it are also stored separately.
     let protocols = request.protocols.iter().map(|protocol| protocol.name.len() + 2 * protocol.metadata.len() + 8);
-    protocols.sum::<usize>() + request.group_id.len() + consumer::MEMBER_RECORD_OVERHEAD_BYTES
-}
-
-/// Estimates the size in bytes of the member record written for this heartbeat.
-fn heartbeat_record_bytes(request: &ConsumerGroupHeartbeatRequest<'_>, client: &Client) -> usize {
-    let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
-    let texts = [&request.instance_id, &request.rack_id, &request.subscribed_topic_regex, &request.server_assignor];
-    let texts = texts.into_iter().flatten().map(|text| text.len());
-    names.chain(texts).sum::<usize>()
-        + request.group_id.len()
-        + request.member_id.len()
-        + client.id.len()
-        + consumer::MEMBER_RECORD_OVERHEAD_BYTES
-}
-
-/// Validates the fields of a ConsumerGroupHeartbeat request that do not depend on group state.
-fn check_consumer_heartbeat(
-    config: &GroupConfig,
-    request: &ConsumerGroupHeartbeatRequest<'_>,
-) -> Result<(), GroupError> {
-    let invalid = |reason: &str| Err(GroupError(ErrorCode::InvalidRequest, reason.to_owned()));
-    let is_blank = |text: Option<&str>| text.is_some_and(|text| text.trim().is_empty());
-    if request.group_id.trim().is_empty() {
-        return invalid("GroupId can't be empty.");
-    }
-    if request.member_id.trim().is_empty() {
-        return invalid("MemberId can't be empty.");
-    }
-    if is_blank(request.instance_id.as_deref()) {
-        return invalid("InstanceId can't be empty.");
-    }
-    if is_blank(request.rack_id.as_deref()) {
-        return invalid("RackId can't be empty.");
-    }
-    match request.member_epoch {
-        1.. | -1 => {}
-        0 if request.rebalance_timeout_ms == -1 => {
-            return invalid("RebalanceTimeoutMs must be provided in first request.");
-        }
-        0 if request.topic_partitions.as_ref().is_none_or(|owned| !owned.is_empty()) => {
-            return invalid("TopicPartitions must be empty when (re-)joining.");
-        }
-        0 if request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none() => {
-            return invalid("Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when (re-)joining.");
-        }
-        0 => {}
-        -2 if request.instance_id.is_none() => return invalid("InstanceId can't be null."),
-        -2 => {}
-        _ => return invalid("MemberEpoch is invalid."),
-    }
-    match request.server_assignor.as_deref() {
-        Some(name) if !config.consumer.assignors.iter().any(|assignor| assignor.name() == name) => {
-            let names: BTreeSet<&str> = config.consumer.assignors.iter().map(|assignor| assignor.name()).collect();
-            let names: Vec<&str> = names.into_iter().collect();
-            let reason = format!("ServerAssignor {name} is not supported. Supported assignors: {}.", names.join(", "));
-            Err(GroupError(ErrorCode::UnsupportedAssignor, reason))
-        }
-        _ => Ok(()),
-    }
+    protocols.sum::<usize>() + request.group_id.len() + MEMBER_RECORD_OVERHEAD_BYTES
 }
 
 /// Methods that handle expired timers and react to topic changes.
@@ -829,18 +823,12 @@ impl GroupCoordinator {
     }
 
     fn tick_group(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
-        let lost = self.with_group(context, step, id, |group, cx| match group {
-            Group::Classic(group) => {
-                group.tick(cx);
-                false
-            }
-            Group::Consumer(group) => group.tick(cx),
-            Group::Share(group) => {
-                group.tick(cx);
-                false
-            }
+        let has_shrunk = self.with_group(context, step, id, |group, cx| {
+            let size = group.size();
+            match_group!(&mut *group, group => group.tick(cx));
+            group.size() != size
         });
-        if lost == Some(true) {
+        if has_shrunk == Some(true) {
             self.downgrade_if_classic(context, step, id, false);
         }
         self.update_memory_usage(id);
@@ -877,13 +865,8 @@ impl GroupCoordinator {
         let mut shrunk = Vec::new();
         for (id, group) in &mut self.groups {
             let records = step.records.len();
-            match group {
-                Group::Classic(_) => {}
-                Group::Consumer(group) => group.topics_changed(),
-                Group::Share(group) => {
-                    group.topics_changed(&mut GroupContext { context, config: &self.config, step: &mut step });
-                }
-            }
+            let mut cx = GroupContext { context, config: &self.config, step: &mut step };
+            match_group!(group, _ => (), group => group.on_topics_changed(&mut cx));
             shrunk.extend((step.records.len() > records).then(|| id.clone()));
         }
         shrunk.iter().for_each(|id| self.update_memory_usage(id));
@@ -902,10 +885,8 @@ impl GroupCoordinator {
         let ids: Vec<String> = self.groups.keys().cloned().collect();
         let mut step = Step::default();
         for id in ids {
-            self.with_group(context, &mut step, &id, |group, cx| match group {
-                Group::Classic(group) => group.on_loaded(cx.context.now_ms),
-                Group::Consumer(group) => group.on_loaded(cx),
-                Group::Share(group) => group.on_loaded(cx),
+            self.with_group(context, &mut step, &id, |group, cx| {
+                match_group!(group, group => group.on_loaded(cx.context.now_ms), group => group.on_loaded(cx));
             });
             self.update_memory_usage(&id);
             self.remove_if_unused(&id);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::classic::ClassicGroup;
+use super::membership::Commit;
 use super::{Group, GroupCoordinator, GroupReply, GroupRequest};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Producer, Reply, Step, Topics};
@@ -88,6 +89,34 @@ impl<'r> CommitPlan<'r> {
 }
 
 impl GroupCoordinator {
+    /// Checks the sender of a commit to group `id`, and creates the group if the sender needs none. `topics` has the
+    /// name, the requested id and the partitions of each topic.
+    fn admit_commit<'t>(
+        &mut self,
+        context: &Context<'_>,
+        id: &str,
+        commit: Commit<'_>,
+        topics: impl Iterator<Item = (&'t str, Uuid, impl Iterator<Item = i32>)>,
+    ) -> Result<(), ErrorCode> {
+        let partitions = topics.flat_map(|(name, topic_id, indexes)| {
+            let topic_id = current_topic_id(context.topics, name, topic_id).ok();
+            indexes.filter_map(move |index| Some((name, topic_id?, index)))
+        });
+        match self.groups.get_mut(id) {
+            Some(Group::Classic(group)) => {
+                group.check_commit(commit.member_id, commit.instance_id, commit.epoch, commit.is_transactional)?;
+                if !commit.is_transactional {
+                    group.on_commit(context.now_ms, commit.member_id);
+                }
+                Ok(())
+            }
+            Some(Group::Consumer(group)) => group.check_commit(commit, partitions),
+            Some(Group::Streams(group)) => group.check_commit(commit, partitions),
+            Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
+            None => self.create_simple_group(id, commit.epoch, commit.supports_epochs),
+        }
+    }
+
     pub(super) fn commit(
         &mut self,
         context: &mut Context<'_>,
@@ -96,27 +125,17 @@ impl GroupCoordinator {
         version: i16,
     ) -> Reply {
         let id = &*request.group_id;
-        let (generation, member_id) = (request.generation_id_or_member_epoch, &*request.member_id);
-        let instance_id = request.group_instance_id.as_deref();
-        let checked = match self.groups.get_mut(id) {
-            Some(Group::Classic(group)) => {
-                let checked = group.check_commit(member_id, instance_id, generation, false);
-                if checked.is_ok() {
-                    group.on_commit(context.now_ms, member_id);
-                }
-                checked
-            }
-            Some(Group::Consumer(group)) => {
-                let supports_epochs = version >= MEMBER_EPOCH_COMMIT_VERSION;
-                let partitions = request.topics.iter().flat_map(|topic| {
-                    let id = current_topic_id(context.topics, &topic.name, topic.topic_id).ok();
-                    topic.partitions.iter().filter_map(move |requested| Some((id?, requested.partition_index)))
-                });
-                group.check_commit(member_id, instance_id, generation, false, supports_epochs, partitions)
-            }
-            Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
-            None => self.create_simple_group(id, generation, version >= MEMBER_EPOCH_COMMIT_VERSION),
+        let commit = Commit {
+            member_id: &request.member_id,
+            instance_id: request.group_instance_id.as_deref(),
+            epoch: request.generation_id_or_member_epoch,
+            is_transactional: false,
+            supports_epochs: version >= MEMBER_EPOCH_COMMIT_VERSION,
         };
+        let topics = request.topics.iter().map(|topic| {
+            (&*topic.name, topic.topic_id, topic.partitions.iter().map(|requested| requested.partition_index))
+        });
+        let checked = self.admit_commit(context, id, commit, topics);
         if let Err(error) = checked {
             return error.into();
         }
@@ -271,27 +290,17 @@ impl GroupCoordinator {
         version: i16,
     ) -> Reply {
         let id = &*request.group_id;
-        let (generation, member_id) = (request.generation_id, &*request.member_id);
-        let instance_id = request.group_instance_id.as_deref();
-        let supports_epochs = version >= MEMBER_EPOCH_TRANSACTION_VERSION;
-        let checked = match self.groups.get_mut(id) {
-            Some(Group::Classic(group)) => group.check_commit(member_id, instance_id, generation, true),
-            Some(Group::Consumer(group)) => {
-                let partitions = request.topics.iter().flat_map(|topic| {
-                    let id = current_topic_id(context.topics, &topic.name, topic.topic_id).ok();
-                    topic.partitions.iter().filter_map(move |requested| Some((id?, requested.partition_index)))
-                });
-                group.check_commit(member_id, instance_id, generation, true, true, partitions).map_err(|error| {
-                    match error {
-                        // Older producers only understand ILLEGAL_GENERATION, on which they abort and continue.
-                        ErrorCode::StaleMemberEpoch if !supports_epochs => ErrorCode::IllegalGeneration,
-                        error => error,
-                    }
-                })
-            }
-            Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
-            None => self.create_simple_group(id, generation, supports_epochs),
+        let commit = Commit {
+            member_id: &request.member_id,
+            instance_id: request.group_instance_id.as_deref(),
+            epoch: request.generation_id,
+            is_transactional: true,
+            supports_epochs: version >= MEMBER_EPOCH_TRANSACTION_VERSION,
         };
+        let topics = request.topics.iter().map(|topic| {
+            (&*topic.name, topic.topic_id, topic.partitions.iter().map(|requested| requested.partition_index))
+        });
+        let checked = self.admit_commit(context, id, commit, topics);
         if let Err(error) = checked {
             return error.into();
         }
@@ -330,9 +339,12 @@ impl GroupCoordinator {
         mut bytes_left: usize,
     ) -> Reply {
         let id = &*request.group_id;
-        if let Some(Group::Consumer(group)) = self.groups.get(id)
-            && let Err(error) = group.check_fetch(request.member_id.as_deref(), request.member_epoch)
-        {
+        let checked = match self.groups.get(id) {
+            Some(Group::Consumer(group)) => group.check_fetch(request.member_id.as_deref(), request.member_epoch),
+            Some(Group::Streams(group)) => group.check_fetch(request.member_id.as_deref(), request.member_epoch),
+            Some(Group::Classic(_) | Group::Share(_)) | None => Ok(()),
+        };
+        if let Err(error) = checked {
             return error.into();
         }
         let topics: Option<Vec<_>> = match &request.topics {
@@ -411,7 +423,7 @@ impl GroupCoordinator {
         let checked = match self.groups.get(id) {
             _ if id.is_empty() => Err(ErrorCode::InvalidGroupId),
             Some(Group::Classic(group)) => group.check_offset_delete(),
-            Some(Group::Consumer(_)) => Ok(()),
+            Some(Group::Consumer(_) | Group::Streams(_)) => Ok(()),
             Some(Group::Share(_)) | None => Err(ErrorCode::GroupIdNotFound),
         };
         if let Err(error) = checked {

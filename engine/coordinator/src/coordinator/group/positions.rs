@@ -71,19 +71,15 @@ impl GroupCoordinator {
     pub(super) fn positions_of(&self, topics: &Topics, id: &str) -> Option<GroupPositions> {
         let group = self.groups.get(id)?;
         let mut names = BTreeSet::from_iter(self.baselines.topics(id).chain(self.offsets.topics_of(id)));
-        let (state, members, epoch) = match group {
-            Group::Classic(group) => (group.state().name(), group.members().len(), group.generation()),
-            Group::Consumer(group) => (group.state(), group.len(), group.epoch()),
-            Group::Share(group) => {
-                names.extend(group.topics_with_state());
-                (group.state(), group.len(), group.epoch())
-            }
-        };
-        let changed_at_ms = match group {
-            Group::Classic(group) => group.state_timestamp,
-            Group::Consumer(group) => group.epoch_timestamp,
-            Group::Share(_) => None,
-        };
+        if let Group::Share(group) = group {
+            names.extend(group.topics_with_state());
+        }
+        let is_share = matches!(group, Group::Share(_));
+        let (state, members, epoch, changed_at_ms) = match_group!(
+            group,
+            group => (group.state().name(), group.members().len(), group.generation(), group.state_timestamp),
+            group => (group.state(), group.len(), group.epoch, group.epoch_timestamp.filter(|_| !is_share))
+        );
         let mut partitions = Vec::new();
         for name in names {
             let Some(topic) = topics.get(name) else { continue };
@@ -107,7 +103,6 @@ impl GroupCoordinator {
                 }
             }));
         }
-        let is_share = matches!(group, Group::Share(_));
         Some(GroupPositions { id: id.to_owned(), state, members, epoch, is_share, partitions })
     }
 }

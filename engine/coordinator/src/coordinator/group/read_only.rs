@@ -32,6 +32,7 @@ impl GroupRequest {
             | GroupRequest::Positions(_)
             | GroupRequest::Measure(_)
             | GroupRequest::ConsumerDescribe(_)
+            | GroupRequest::StreamsDescribe(_)
             | GroupRequest::Share(ShareGroupRequest::Describe(_) | ShareGroupRequest::Partitions(_)) => {
                 WriteScope::ReadOnly
             }
@@ -40,6 +41,7 @@ impl GroupRequest {
             GroupRequest::Heartbeat(request) => WriteScope::Group(&request.group_id),
             GroupRequest::Leave(request) => WriteScope::Group(&request.group_id),
             GroupRequest::ConsumerHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
+            GroupRequest::StreamsHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => WriteScope::Group(&request.group_id),
             GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => WriteScope::Group(group),
             GroupRequest::Commit { .. }
@@ -60,6 +62,7 @@ impl GroupRequest {
             self,
             GroupRequest::Heartbeat(_)
                 | GroupRequest::ConsumerHeartbeat { .. }
+                | GroupRequest::StreamsHeartbeat { .. }
                 | GroupRequest::Share(ShareGroupRequest::Heartbeat { .. })
         );
         is_heartbeat || matches!(self.write_scope(), WriteScope::ReadOnly)

@@ -1,22 +1,17 @@
-//! Defines and encodes the log records that consumer groups and share groups have in common.
+//! Defines and encodes the log records that consumer groups, share groups and streams groups have in common.
 //!
-//! Both group types store the same five records, under different Kafka schemas: group epoch, member metadata, target
-//! assignment epoch, target assignment and current assignment. In [`Change`], `M` is the member metadata, `C` is the
-//! current assignment, and `S` covers the records that only one group type has.
-
-use std::collections::BTreeMap;
+//! All three store the same five records, under different Kafka schemas: group epoch, member metadata, target
+//! assignment epoch, target assignment and current assignment. In [`Change`], `K`, `D` and `S` are the `Key`, `Details`
+//! and `Specific` of a [`Protocol`](super::membership::Protocol).
 
 use bytes::Bytes;
 
-use super::assignor::Assignment;
-use super::snapshot::ids_after;
-use crate::coordinator::snapshots::SnapshotChunk;
-use crate::protocol::Uuid;
+use super::membership::{CurrentAssignment, MemberMetadata, Partitions};
 use crate::protocol::value::encode_value;
 
-/// A change to a consumer group or share group, stored as one log record.
+/// A change to a group, stored as one log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change<M, C, S> {
+pub(crate) enum Change<K, D, S> {
     /// Sets the group epoch and the hash of the subscribed topics.
     Group {
         /// The group epoch. It increases with every change of members, subscriptions or subscribed topics.
@@ -27,7 +22,7 @@ pub(crate) enum Change<M, C, S> {
     /// Deletes the group.
     GroupTombstone,
     /// Sets a member's identity and subscription.
-    Member(String, M),
+    Member(String, MemberMetadata<D>),
     /// Deletes a member.
     MemberTombstone(String),
     /// Sets the group epoch for which the target assignment was computed.
@@ -35,19 +30,16 @@ pub(crate) enum Change<M, C, S> {
     /// Deletes the target assignment epoch.
     TargetEpochTombstone,
     /// Sets a member's target assignment.
-    Target(String, Assignment),
+    Target(String, Partitions<K>),
     /// Deletes a member's target assignment.
     TargetTombstone(String),
     /// Sets a member's current assignment.
-    Current(String, C),
+    Current(String, CurrentAssignment<K>),
     /// Deletes a member's current assignment.
     CurrentTombstone(String),
-    /// A record or tombstone that exists only for consumer groups or only for share groups.
+    /// A record or tombstone that exists only for one type of group.
     Specific(S),
 }
-
-/// Estimated size of the fixed-length part of a member record, in bytes.
-pub(super) const MEMBER_BYTES: usize = 100;
 
 /// Returns the size in bytes of a member's three records without their contents, and thus of their tombstones.
 ///
@@ -67,52 +59,47 @@ pub(super) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<By
 }
 
 /// Collects partitions into an assignment, skipping topics without partitions.
-pub(super) fn assignment(partitions: impl Iterator<Item = (Uuid, Vec<i32>)>) -> Assignment {
-    let mut all = Assignment::new();
-    for (topic, partitions) in partitions.filter(|(_, partitions)| !partitions.is_empty()) {
-        all.entry(topic).or_default().extend(partitions);
+pub(super) fn assignment<K: Ord>(partitions: impl Iterator<Item = (K, Vec<i32>)>) -> Partitions<K> {
+    let mut all = Partitions::new();
+    for (key, partitions) in partitions.filter(|(_, partitions)| !partitions.is_empty()) {
+        all.entry(key).or_default().extend(partitions);
     }
     all
 }
 
-/// Estimates the encoded size of an assignment, in bytes.
-pub(super) fn assignment_bytes(assignment: &Assignment) -> usize {
-    assignment.values().map(|partitions| 20 + 4 * partitions.len()).sum()
+/// Lists an assignment by topic id as values of `$topic`, one of the generated types with the fields `topic_id` and
+/// `partitions`. With `$topics`, it also sets `topic_name`, and leaves out deleted topics.
+macro_rules! list_partitions {
+    ($assignment:expr, $topic:ident) => {
+        Vec::from_iter(
+            $assignment.iter().map(|(id, all)| $topic { topic_id: *id, partitions: all.iter().copied().collect() }),
+        )
+    };
+    ($assignment:expr, $topic:ident, $topics:expr) => {
+        Vec::from_iter($assignment.iter().filter_map(|(id, all)| {
+            let topic_name = $topics.name(*id)?.to_owned().into();
+            Some($topic { topic_id: *id, topic_name, partitions: all.iter().copied().collect() })
+        }))
+    };
 }
+pub(super) use list_partitions;
 
-/// Writes a group's members to a snapshot, by passing the log records for each member's full state to `push`. Members
-/// are written in id order, starting after the id `after`.
-///
-/// `chunk` limits how much one call writes. If that limit is reached, returns the id to pass as `after` in the next
-/// call. Returns `None` once all members are written.
-pub(super) fn snapshot_members<T, M, C, S>(
-    members: &BTreeMap<String, T>,
-    targets: &BTreeMap<String, Assignment>,
-    after: Option<&str>,
-    chunk: &mut SnapshotChunk,
-    member_state: impl Fn(&T) -> (M, C),
-    mut push: impl FnMut(&mut SnapshotChunk, Change<M, C, S>),
-) -> Option<String> {
-    let mut last = after;
-    for id in ids_after(members, targets, after) {
-        if chunk.is_full() {
-            return Some(last.unwrap_or_default().to_owned());
+/// Generates `target_value` and `target_of` for a type of group whose targets are partitions by topic id.
+macro_rules! impl_partition_targets {
+    ($value:ident, $topic:ident) => {
+        fn target_value(target: &$crate::coordinator::group::assignor::Assignment) -> $value {
+            $value { topic_partitions: $crate::coordinator::group::records::list_partitions!(target, $topic) }
         }
-        chunk.count_visit();
-        if let Some((metadata, current)) = members.get(id).map(&member_state) {
-            push(chunk, Change::Member(id.to_owned(), metadata));
-            push(chunk, Change::Current(id.to_owned(), current));
+
+        fn target_of(value: $value) -> $crate::coordinator::group::assignor::Assignment {
+            assignment(value.topic_partitions.into_iter().map(|topic| (topic.topic_id, topic.partitions)))
         }
-        if let Some(target) = targets.get(id) {
-            push(chunk, Change::Target(id.to_owned(), target.clone()));
-        }
-        last = Some(id);
-    }
-    None
+    };
 }
+pub(super) use impl_partition_targets;
 
-/// Generates the conversion between group state changes and log records, for either consumer groups or share groups. It
-/// adds an encoder, `record`, and a decoder, `read`, to the calling module's `Change` type alias.
+/// Generates the conversion between group state changes and log records, for one type of group. It adds an
+/// encoder, `record`, and a decoder, `read`, to the calling module's `Change` type alias.
 ///
 /// The arguments name the Kafka record schemas of that group type. The `specific` argument names a type for the records
 /// that only this group type has. That type must provide its own `record` and `read`.
@@ -123,7 +110,7 @@ macro_rules! impl_change_codec {
         group: ($group_key:ident, $group_value:ident),
         member: ($member_key:ident, $encode_member:ident, $decode_member:ident),
         target_epoch: ($target_epoch_key:ident, $target_epoch_value:ident),
-        target: ($target_key:ident, $target_value:ident, $target_topic:ident),
+        target: ($target_key:ident, $encode_target:ident, $decode_target:ident),
         current: ($current_key:ident, $encode_current:ident, $decode_current:ident),
         specific: $specific:ident,
     ) => {
@@ -131,7 +118,7 @@ macro_rules! impl_change_codec {
         const _: () = {
             use bytes::Bytes;
             use $crate::coordinator::Record;
-            use $crate::coordinator::group::records::{STRINGS_FIT, assignment, value};
+            use $crate::coordinator::group::records::{STRINGS_FIT, value};
             use $crate::protocol::value::{decode_key, decode_value, encode_key};
             use $crate::protocol::{DecodeError, RecordData};
 
@@ -175,14 +162,7 @@ macro_rules! impl_change_codec {
                             (target_epoch_key(group), value(&content))
                         }
                         Change::TargetEpochTombstone => (target_epoch_key(group), None),
-                        Change::Target(member, target) => {
-                            let partitions = target.iter().map(|(topic_id, partitions)| $target_topic {
-                                topic_id: *topic_id,
-                                partitions: partitions.iter().copied().collect(),
-                            });
-                            let content = $target_value { topic_partitions: partitions.collect() };
-                            (target_key(group, member), value(&content))
-                        }
+                        Change::Target(member, target) => (target_key(group, member), value(&$encode_target(target))),
                         Change::TargetTombstone(member) => (target_key(group, member), None),
                         Change::Current(member, current) => {
                             (current_key(group, member), value(&$encode_current(current)))
@@ -239,14 +219,7 @@ macro_rules! impl_change_codec {
                             let key: $target_key<'_> = decode_key(key)?;
                             let member = key.member_id.into_owned();
                             let change = match value {
-                                Some(value) => {
-                                    let value: $target_value = decode_value(value)?;
-                                    let partitions = value.topic_partitions.into_iter();
-                                    Change::Target(
-                                        member,
-                                        assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))),
-                                    )
-                                }
+                                Some(value) => Change::Target(member, $decode_target(decode_value(value)?)),
                                 None => Change::TargetTombstone(member),
                             };
                             (key.group_id.into_owned(), change)
@@ -272,3 +245,30 @@ macro_rules! impl_change_codec {
     };
 }
 pub(super) use impl_change_codec;
+
+/// Generates the methods of a [`Protocol`](super::membership::Protocol) that connect it to `Group::$variant` and to the
+/// codec of `impl_change_codec`.
+macro_rules! impl_conversions {
+    ($variant:ident) => {
+        fn of(group: &mut Group) -> Option<&mut Membership<Self>> {
+            if let Group::$variant(group) = group { Some(group) } else { None }
+        }
+
+        fn into_group(membership: Membership<Self>) -> Group {
+            Group::$variant(membership)
+        }
+
+        fn record(change: &Change, group: &str) -> $crate::coordinator::Record {
+            change.record(group)
+        }
+
+        fn read(
+            kind: i16,
+            key: &[u8],
+            value: Option<&[u8]>,
+        ) -> Result<Option<(String, Change)>, $crate::protocol::DecodeError> {
+            Change::read(kind, key, value)
+        }
+    };
+}
+pub(super) use impl_conversions;

@@ -1,9 +1,11 @@
 //! Rebuilds the groups and their offsets from the records of the coordinator's log.
 
 use super::classic::ClassicGroup;
-use super::consumer::ConsumerGroup;
-use super::consumer::records::{Change, ConsumerChange};
-use super::share::{self, ShareGroup};
+use super::consumer::Consumer;
+use super::membership::{Membership, Protocol};
+use super::records::Change;
+use super::share::Share;
+use super::streams::Streams;
 use super::{Group, GroupCoordinator};
 use crate::coordinator::{Producer, Record};
 use crate::protocol::data::{
@@ -50,16 +52,15 @@ impl GroupCoordinator {
             GroupBaselineKey::RECORD_TYPE => self.baselines.replay(key, value)?,
             // Subscription metadata written by older Kafka versions; ignored.
             ConsumerGroupPartitionMetadataKey::RECORD_TYPE => {}
-            kind => match Change::read(kind, key, value)? {
-                Some((group, change)) => self.replay_change(group, change),
-                None => match share::records::Change::read(kind, key, value)? {
-                    Some((group, change)) => self.replay_share_change(group, change),
-                    // A record type from a newer version.
-                    None => {
-                        return Err(DecodeError::UnsupportedVersion { name: "group record type", version: kind });
-                    }
-                },
-            },
+            kind => {
+                let is_known = self.replay_change::<Consumer>(kind, key, value)?
+                    || self.replay_change::<Share>(kind, key, value)?
+                    || self.replay_change::<Streams>(kind, key, value)?;
+                // A record type from a newer version.
+                if !is_known {
+                    return Err(DecodeError::UnsupportedVersion { name: "group record type", version: kind });
+                }
+            }
         }
         Ok(())
     }
@@ -72,39 +73,22 @@ impl GroupCoordinator {
         }
     }
 
-    fn replay_change(&mut self, id: String, change: Change) {
-        if !matches!(self.groups.get(&id), Some(Group::Consumer(_))) {
-            // A tombstone must not create a group that was deleted or has changed type.
-            if !matches!(
-                change,
-                Change::Group { .. } | Change::Member(..) | Change::Specific(ConsumerChange::Regex(..))
-            ) {
-                return;
+    /// Applies a record of a group with protocol `P`. Returns false if the record is of another type.
+    fn replay_change<P: Protocol>(&mut self, kind: i16, key: &[u8], value: Option<&[u8]>) -> Result<bool, DecodeError> {
+        let Some((id, change)) = P::read(kind, key, value)? else { return Ok(false) };
+        // A tombstone must not create a group that was deleted or has changed type.
+        let creates =
+            value.is_some() && matches!(change, Change::Group { .. } | Change::Member(..) | Change::Specific(_));
+        match self.groups.get_mut(&id).and_then(P::of) {
+            Some(_) if change == Change::GroupTombstone => self.replay_group_tombstone(&id),
+            Some(group) => group.apply(change),
+            None if creates => {
+                let mut group = Membership::<P>::new(&id);
+                group.apply(change);
+                self.groups.insert(id, P::into_group(group));
             }
-            self.groups.insert(id.clone(), Group::Consumer(ConsumerGroup::new(&id)));
+            None => {}
         }
-        let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupTombstone {
-            return self.replay_group_tombstone(&id);
-        }
-        group.apply(change);
-    }
-
-    fn replay_share_change(&mut self, id: String, change: share::records::Change) {
-        use share::records::{Change, ShareChange};
-        if !matches!(self.groups.get(&id), Some(Group::Share(_))) {
-            if !matches!(
-                change,
-                Change::Group { .. } | Change::Member(..) | Change::Specific(ShareChange::Partitions(..))
-            ) {
-                return;
-            }
-            self.groups.insert(id.clone(), Group::Share(ShareGroup::new(&id)));
-        }
-        let Some(Group::Share(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupTombstone {
-            return self.replay_group_tombstone(&id);
-        }
-        group.apply(change);
+        Ok(true)
     }
 }

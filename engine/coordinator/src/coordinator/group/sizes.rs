@@ -11,11 +11,11 @@ pub(super) type GroupSize = (Limit, usize);
 impl Group {
     /// Returns the group's size, or `None` if it has no members.
     pub(super) fn size(&self) -> Option<GroupSize> {
-        let size = match self {
-            Group::Classic(group) => (Limit::ClassicGroupMembers, group.members().len()),
-            Group::Consumer(group) => (Limit::ConsumerGroupMembers, group.len()),
-            Group::Share(group) => (Limit::ShareGroupMembers, group.len()),
-        };
+        let size = match_group!(
+            self,
+            group => (Limit::ClassicGroupMembers, group.members().len()),
+            group => (group.member_limit(), group.len())
+        );
         (size.1 > 0).then_some(size)
     }
 }

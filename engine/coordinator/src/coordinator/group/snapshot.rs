@@ -117,16 +117,14 @@ impl GroupCoordinator {
                     Some(written.map_or(GroupPart::Members(None), GroupPart::Regexes))
                 }
                 (GroupPart::Regexes(_), _) => Some(GroupPart::Members(None)),
-                (GroupPart::Members(_), Group::Classic(group)) => {
-                    group.record().into_iter().for_each(|record| chunk.push(step, record));
-                    None
-                }
-                (GroupPart::Members(last), Group::Consumer(group)) => {
-                    group.write_snapshot(last.as_deref(), chunk, step).map(|last| GroupPart::Members(Some(last)))
-                }
-                (GroupPart::Members(last), Group::Share(group)) => {
-                    group.write_snapshot(last.as_deref(), chunk, step).map(|last| GroupPart::Members(Some(last)))
-                }
+                (GroupPart::Members(last), group) => match_group!(
+                    group,
+                    group => {
+                        group.record().into_iter().for_each(|record| chunk.push(step, record));
+                        None
+                    },
+                    group => group.write_snapshot(last.as_deref(), chunk, step).map(|it| GroupPart::Members(Some(it)))
+                ),
             };
             self.snapshot_cursor = match next {
                 Some(part) => SnapshotCursor::Within(id.clone(), part),
@@ -139,10 +137,6 @@ impl GroupCoordinator {
 impl Group {
     /// Returns the estimated size of the group's records, in bytes.
     fn size_bytes(&self) -> u64 {
-        match self {
-            Group::Classic(group) => group.record().map_or(0, |record| record.size_bytes() as u64),
-            Group::Consumer(group) => group.size_bytes(),
-            Group::Share(group) => group.size_bytes(),
-        }
+        match_group!(self, group => group.record().map_or(0, |it| it.size_bytes() as u64), group => group.size_bytes())
     }
 }

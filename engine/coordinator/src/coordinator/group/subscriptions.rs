@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::consumer::GroupError;
+use super::GroupError;
 use crate::limits::{MAX_GROUP_SUBSCRIPTIONS, MAX_GROUP_TOPICS};
 use crate::memory::heap::{block_bytes, map_bytes, release_if_empty, shared_bytes};
 use crate::protocol::ErrorCode;

@@ -1,8 +1,14 @@
 use super::AcquireMode::{BatchOptimized, RecordLimit};
 use super::*;
 
-const CONFIG: SharePartitionConfig =
-    SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000, may_renew: true, may_grow: true };
+const CONFIG: SharePartitionConfig = SharePartitionConfig {
+    max_deliveries: 3,
+    max_in_flight: 100,
+    lock_ms: 1000,
+    may_renew: true,
+    may_grow: true,
+    has_dead_letter_queue: false,
+};
 
 fn span(first: i64, last: i64) -> Span {
     Span { first, last }
@@ -100,12 +106,12 @@ fn failed_write_rolls_back() {
     let write = try_acknowledge(&mut state, "m", &[acknowledgement(2, 5, &[1, 2, 3, 0])])
         .expect("the member owns the records")
         .expect("the acknowledgement produces a write");
-    assert_eq!(batches(&write), [(2, 2, 2, 1), (3, 3, 0, 1), (4, 5, 4, 1)]);
+    assert_eq!(batches(&write), [(2, 2, 2, 1), (3, 3, 0, 1), (4, 4, 4, 1), (5, 5, 4, 1)]);
     state.on_write_failed(write.number);
     assert_eq!((state.start, state.next_fetch_offset()), (0, 10));
     assert_eq!(
         acknowledge(&mut state, 0, 9, &[1]),
-        [(0, 1, 2, 1), (2, 2, 2, 1), (3, 3, 2, 1), (4, 5, 2, 1), (6, 9, 2, 1)]
+        [(0, 1, 2, 1), (2, 2, 2, 1), (3, 3, 2, 1), (4, 4, 2, 1), (5, 5, 2, 1), (6, 9, 2, 1)]
     );
     assert_eq!(state.start, 10);
 }
@@ -253,10 +259,10 @@ fn offsets_missing_from_log_are_skipped() {
 fn advancing_log_start_drops_earlier_state() {
     let mut state = new();
     acquire(&mut state, &[(0, 9)]);
-    state.log_start_moved(4);
+    state.log_start_moved(4, &CONFIG);
     assert_eq!((state.start, state.next_fetch_offset()), (4, 10));
     assert_eq!(acknowledge(&mut state, 0, 9, &[1]), [(4, 9, 2, 1)]);
-    state.log_start_moved(20);
+    state.log_start_moved(20, &CONFIG);
     assert_eq!((state.start, state.next_fetch_offset()), (20, 20));
 }
 
@@ -465,4 +471,25 @@ fn ranges_do_not_multiply_while_memory_is_exhausted() {
     let mut acknowledge = |kinds: &[i8]| state.acknowledge(0, "m", 7, &config, &[acknowledgement(0, 39, kinds)]).err();
     assert_eq!(acknowledge(&[1, 2].repeat(20)), Some(TOO_MANY_ENTRIES));
     assert_eq!(acknowledge(&[1]), None);
+}
+
+#[test]
+fn a_record_that_needs_a_dead_letter_outlasts_its_deletion() {
+    let config = SharePartitionConfig { has_dead_letter_queue: true, ..CONFIG };
+    let mut state = new();
+    acquire_as(&mut state, 0, "a", &[(0, 3)], 10);
+    state.log_start_moved(10, &config);
+    assert_eq!(state.next_fetch_offset(), 10);
+    let acknowledgement = Acknowledgement { span: span(0, 3), kinds: vec![1, 3, 3, 0] };
+    let write = state.acknowledge(0, "a", 0, &config, &[acknowledgement]).unwrap().unwrap();
+    assert!(!state.has_dead_letters(), "the rejection may still be rolled back");
+    state.on_write_succeeded(write.number);
+    state.log_start_moved(20, &config);
+    let due = DeadLetters { span: span(1, 2), deliveries: 1, cause: DeadLetterCause::Rejected };
+    assert_eq!((Vec::from_iter(state.dead_letters(&config)), state.start, state.is_idle()), (vec![due], 1, false));
+    for (offset, start) in [(1, 2), (2, 20)] {
+        let write = state.archive(&[span(offset, offset)], &config).unwrap();
+        state.on_write_failed(write.number);
+        assert_eq!(state.start, start);
+    }
 }

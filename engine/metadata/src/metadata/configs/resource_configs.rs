@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::broker_configs::BrokerValues;
 use super::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
 use crate::link::field::variants;
+use crate::metadata::dead_letters;
 
 /// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,7 +44,8 @@ impl ResourceKind {
 pub struct ResourceConfigDef {
     /// The config's name, type, default and constraint.
     pub config: ConfigDef,
-    /// The names of the broker configs that set this config's default, minimum and maximum, if any.
+    /// The names of the broker configs that set this config's default, minimum and maximum, if any. An empty name
+    /// means no limit.
     pub broker: Option<[&'static str; 3]>,
 }
 
@@ -74,6 +76,11 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = configs! {
     supported("consumer.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
         Some(["group.consumer.session.timeout.ms", "group.consumer.min.session.timeout.ms",
         "group.consumer.max.session.timeout.ms"])),
+    /// Whether the dead letters of this share group have the key and value of their records.
+    supported("errors.deadletterqueue.copy.record.enable", T::Boolean, "false", V::Any, None),
+    /// The topic that receives a dead letter for each record that this share group rejects or fails to process. Empty
+    /// for none.
+    supported("errors.deadletterqueue.topic.name", T::String, "", V::Any, None),
     /// The minimum time between two target assignments of this share group. 0 assigns after every change.
     supported("share.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
         Some(["group.share.assignment.interval.ms", "group.share.min.assignment.interval.ms",
@@ -110,27 +117,38 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = configs! {
         Some(["group.share.session.timeout.ms", "group.share.min.session.timeout.ms",
         "group.share.max.session.timeout.ms"])),
     /// The lag up to which a task of this streams group counts as caught up.
-    ignored("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0), None),
+    supported("streams.acceptable.recovery.lag", T::Long, "10000", V::AtLeast(0),
+        Some(["group.streams.acceptable.recovery.lag", "", ""])),
     /// The minimum time between two target assignments of this streams group. 0 assigns after every change.
-    ignored("streams.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
+    supported("streams.assignment.interval.ms", T::Int, "1000", V::AtLeast(0),
         Some(["group.streams.assignment.interval.ms", "group.streams.min.assignment.interval.ms",
         "group.streams.max.assignment.interval.ms"])),
+    /// The task assignor of this streams group.
+    supported("streams.assignor.name", T::String, "sticky", V::OneOf(&["sticky"]), None),
     /// Whether a separate thread assigns the tasks of this streams group.
     ignored("streams.assignor.offload.enable", T::Boolean, "true", V::Any, None),
     /// The heartbeat interval for members of this streams group.
-    ignored("streams.heartbeat.interval.ms", T::Int, "5000", V::AtLeast(1),
+    supported("streams.heartbeat.interval.ms", T::Int, "5000", V::AtLeast(1),
         Some(["group.streams.heartbeat.interval.ms", "group.streams.min.heartbeat.interval.ms",
         "group.streams.max.heartbeat.interval.ms"])),
+    /// How long this streams group waits for more members before its first assignment.
+    supported("streams.initial.rebalance.delay.ms", T::Int, "3000", V::AtLeast(0),
+        Some(["group.streams.initial.rebalance.delay.ms", "", ""])),
     /// The number of standby replicas per task in this streams group.
-    ignored("streams.num.standby.replicas", T::Int, "0", V::Between(0, 2), None),
+    supported("streams.num.standby.replicas", T::Int, "0", V::AtLeast(0),
+        Some(["group.streams.num.standby.replicas", "", "group.streams.max.standby.replicas"])),
     /// The number of warm-up tasks in this streams group.
     ignored("streams.num.warmup.replicas", T::Int, "2", V::AtLeast(0), None),
+    /// The client tags, such as a zone, in which the processes that hold a task and its standbys should differ.
+    supported("streams.rack.aware.assignment.tags", T::List, "", V::Any,
+        Some(["group.streams.rack.aware.assignment.tags", "", ""])),
     /// How long a member of this streams group may go without a heartbeat before it is removed.
-    ignored("streams.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
+    supported("streams.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
         Some(["group.streams.session.timeout.ms", "group.streams.min.session.timeout.ms",
         "group.streams.max.session.timeout.ms"])),
     /// The interval between reports of task offsets in this streams group.
-    ignored("streams.task.offset.interval.ms", T::Int, "60000", V::AtLeast(1), None),
+    supported("streams.task.offset.interval.ms", T::Int, "60000", V::AtLeast(1),
+        Some(["group.streams.task.offset.interval.ms", "group.streams.min.task.offset.interval.ms", ""])),
 };
 
 /// The configs of a client metrics subscription (KIP-714), sorted by name.
@@ -181,7 +199,18 @@ fn check_match(value: &str) -> Result<(), String> {
 /// Returns the error message for the client.
 pub fn check_one(kind: ResourceKind, name: &str, value: &str) -> Result<(), String> {
     let def = find(kind, name).ok_or_else(|| format!("Unknown {} config name: {name}", kind.noun()))?;
-    def.config.check(value)
+    match name {
+        dead_letters::TOPIC_NAME => dead_letters::check_name(value).and_then(|()| def.config.check(value)),
+        "streams.assignor.name" => {
+            def.config.check(value).map_err(|reason| format!("'{value}' is not a registered task assignor. {reason}"))
+        }
+        "streams.rack.aware.assignment.tags"
+            if value.contains(',') && value.split(',').any(|it| it.trim().is_empty()) =>
+        {
+            Err(format!("{name} must not have an empty element"))
+        }
+        _ => def.config.check(value),
+    }
 }
 
 /// Validates all configs of a resource: individually, against the broker's limits, and against each other.
@@ -211,7 +240,7 @@ pub fn check(kind: ResourceKind, settings: &BTreeMap<String, String>, broker: &B
 }
 
 fn check_limits(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>) -> Result<(), String> {
-    let Some([_, min, max]) = def.broker else {
+    let Some([_, min, max]) = def.broker.filter(|[_, min, max]| !min.is_empty() || !max.is_empty()) else {
         return Ok(());
     };
     let value: i64 = value.trim().parse().expect("an integer config failed to parse although it was validated");

@@ -161,7 +161,7 @@ topic_configs! {
     /// acknowledges before the flush, except for transactional records.
     supported(DURABILITY, T::String, "flushed", V::OneOf(&["flushed", "relaxed"]), from![]),
     /// Whether share groups may use this topic as a dead-letter queue.
-    ignored("errors.deadletterqueue.group.enable", T::Boolean, "false", V::Any, from![]),
+    supported("errors.deadletterqueue.group.enable", T::Boolean, "false", V::Any, from![]),
     /// The delay before a deleted segment's file is removed from disk.
     ignored("file.delete.delay.ms", T::Long, "60000", V::AtLeast(0), from!["log.segment.delete.delay.ms"]),
     /// The number of records after which a log is flushed. By default, Corelog flushes every record before

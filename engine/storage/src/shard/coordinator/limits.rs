@@ -10,10 +10,11 @@ use crate::protocol::ErrorCode;
 use crate::stats::limits::Limit;
 
 /// The limits on the size of a group, each with its broker config.
-const MEMBER_LIMITS: [(Limit, &str); 3] = [
+const MEMBER_LIMITS: [(Limit, &str); 4] = [
     (Limit::ClassicGroupMembers, "group.max.size"),
     (Limit::ConsumerGroupMembers, "group.consumer.max.size"),
     (Limit::ShareGroupMembers, "group.share.max.size"),
+    (Limit::StreamsGroupMembers, "group.streams.max.size"),
 ];
 
 /// The reserve for existing clients is the memory limit divided by this number.

@@ -107,6 +107,10 @@ impl Moves {
         self.finishing.get().is_some()
     }
 
+    fn is_cordoned(&self, dir: usize) -> bool {
+        self.context.image().is_dir_cordoned(self.context.settings.node_id, dir)
+    }
+
     fn is_pending(&self, id: PartitionId, number: u64) -> bool {
         self.pending.borrow().get(&id).is_some_and(|pending_move| pending_move.number == number)
     }
@@ -136,6 +140,9 @@ impl Moves {
         let current_dir = current_dir.ok_or(ErrorCode::ReplicaNotAvailable)?;
         if !self.store.data_dirs.is_active(to) {
             return Err(ErrorCode::LogDirNotFound);
+        }
+        if current_dir != to && self.is_cordoned(to) {
+            return Err(ErrorCode::InvalidReplicaAssignment);
         }
         let known = self.pending.borrow().get(&id).map(|pending_move| pending_move.to);
         if known == Some(to) {
@@ -200,8 +207,10 @@ impl Moves {
             };
             to_evacuate.sort_unstable_by_key(|(bytes, id)| (Reverse(*bytes), *id));
             // Keep the assignments alive until all are made, so that each counts towards its destination's load.
-            let assignments: Vec<_> =
-                to_evacuate.into_iter().map(|(bytes, id)| (id, self.store.data_dirs.least_loaded_for(bytes))).collect();
+            let assignments: Vec<_> = to_evacuate
+                .into_iter()
+                .map(|(bytes, id)| (id, self.store.data_dirs.least_loaded_for(bytes, &|dir| self.is_cordoned(dir))))
+                .collect();
             for (id, assignment) in &assignments {
                 let is_moving = self.pending.borrow().contains_key(id);
                 if !is_moving {

@@ -2,7 +2,7 @@
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
 //! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
-//! follower's disk space, and measure consumer lag.
+//! follower's disk space, measure consumer lag, and append dead letters.
 
 use bytes::Bytes;
 
@@ -40,6 +40,7 @@ pub(super) enum RpcRequest {
     AcquireFollowerRate(u64),
     AcquireMoveRate(u64),
     Lag(Vec<(PartitionId, LagOrigin)>),
+    Append(PartitionId, Bytes),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -53,6 +54,7 @@ variants!(RpcRequest {
     9 => AcquireMoveRate(bytes),
     10 => Lag(offsets),
     11 => ReclaimSpace(parts),
+    12 => Append(id, records),
 });
 
 /// The response to an `RpcRequest`.
@@ -69,6 +71,7 @@ pub(super) enum RpcResponse {
     ListOffsets(Vec<ListedOffset>),
     AcquireFollowerRate,
     Lag(Vec<Result<PartitionLag, ErrorCode>>),
+    Append(ErrorCode),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -82,6 +85,7 @@ variants!(RpcResponse {
     9 => AcquireFollowerRate,
     10 => Lag(lags),
     11 => ReclaimSpace(ends),
+    12 => Append(error),
 });
 
 impl RpcRequest {
@@ -105,6 +109,7 @@ impl RpcRequest {
             Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
             Request::LogState(request) => RpcRequest::LogState(request),
+            Request::Append(id, records) => RpcRequest::Append(id, records),
             Request::Lag(offsets) => RpcRequest::Lag(offsets),
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
@@ -139,6 +144,7 @@ impl RpcRequest {
             RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
             RpcRequest::LogState(request) => Request::LogState(request),
+            RpcRequest::Append(id, records) => Request::Append(id, records),
             RpcRequest::Lag(offsets) => Request::Lag(offsets),
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
@@ -161,6 +167,7 @@ impl RpcResponse {
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
             Reply::LogState(state) => RpcResponse::LogState(state),
+            Reply::Append(error) => RpcResponse::Append(error),
             Reply::Lag(lags) => RpcResponse::Lag(lags),
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
@@ -180,6 +187,7 @@ impl RpcResponse {
             RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
             RpcResponse::LogState(state) => Reply::LogState(state),
+            RpcResponse::Append(error) => Reply::Append(error),
             RpcResponse::Lag(lags) => Reply::Lag(lags),
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,

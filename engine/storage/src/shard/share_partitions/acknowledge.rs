@@ -179,6 +179,7 @@ impl Shares {
             self.schedule_expiry(deadline_ms);
             true
         });
+        self.schedule_dead_letters(id, &group);
         let Err(ShareRejection(error, message)) = result else { return Ok(()) };
         tracing::warn!(
             partition = %self.context.partition_name(id),

@@ -145,7 +145,7 @@ impl Shares {
                         // The offset is beyond the log end, so there is nothing to read yet.
                         return Ok(Some(ShareLogRead { load, offset, ..ShareLogRead::default() }));
                     };
-                    self.with_active(id, group, |machine| machine.log_start_moved(start));
+                    self.with_active(id, group, |machine| machine.log_start_moved(start, &rules.rules));
                 }
                 ErrorCode::CorruptMessage if self.may_be_repaired(id, group, offset) => return Ok(None),
                 // Skip the corrupt range: unlike other consumers, share group members cannot seek past it.

@@ -34,6 +34,7 @@ impl Shares {
             last_used: self.context.io.now(),
             corruption: None,
             charged_bytes: 0,
+            dead_letters: None,
         };
         let bytes = entry.memory_bytes(group);
         self.charge(&mut entry, bytes);
@@ -70,6 +71,7 @@ impl Shares {
                     entry.wake();
                 }
             });
+            this.schedule_dead_letters(id, &group);
         });
         Ok(())
     }

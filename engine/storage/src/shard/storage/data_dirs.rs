@@ -181,8 +181,8 @@ impl DataDirs {
         &self.all.iter().find(contains).unwrap_or(&self.all[0]).device
     }
 
-    /// Creates a shard's view of the data directories at `paths`, with their devices. Only the first `active_count` accept new partitions.
-    /// Their free space is not measured yet.
+    /// Creates a shard's view of the data directories at `paths`, with their devices. Only the first `active_count`
+    /// accept new partitions. Their free space is not measured yet.
     pub fn new(paths: &[(PathBuf, Device)], active_count: usize, shard: usize) -> DataDirs {
         let dir = |(path, device): &(PathBuf, Device)| DataDir {
             device: device.clone(),
@@ -234,14 +234,21 @@ impl DataDirs {
         DirAssignment { number, dir }
     }
 
+    /// Returns the indexes of the directories for a new partition. If all are cordoned, the controller has assigned the
+    /// partition earlier, so any will do.
+    fn candidates(&self, is_cordoned: &dyn Fn(usize) -> bool) -> impl Iterator<Item = usize> {
+        let all = (0..self.active_count).map(|at| (self.first + at) % self.active_count);
+        let are_all_cordoned = all.clone().all(is_cordoned);
+        all.filter(move |number| are_all_cordoned || !is_cordoned(*number))
+    }
+
     /// Assigns a new partition to the directory with the most free space per partition.
-    pub(crate) fn least_loaded(&self) -> DirAssignment {
+    pub(crate) fn least_loaded(&self, is_cordoned: &dyn Fn(usize) -> bool) -> DirAssignment {
         let load = |number: usize| {
             let dir = &self.all[number];
             (dir.partitions.get() + 1) as f64 / dir.free_bytes.get().max(1) as f64
         };
-        let candidates = (0..self.active_count).map(|at| (self.first + at) % self.active_count);
-        let least_loaded = candidates.min_by(|one, other| load(*one).total_cmp(&load(*other)));
+        let least_loaded = self.candidates(is_cordoned).min_by(|one, other| load(*one).total_cmp(&load(*other)));
         self.assign(least_loaded.expect("at least one data directory must accept partitions"))
     }
 
@@ -250,12 +257,14 @@ impl DataDirs {
     /// Prefers the directory with the most free space per partition. If the partition might not fit there, takes the
     /// one with the most free space overall. `bytes` is deducted from that directory's free space until it is next
     /// measured.
-    pub(crate) fn least_loaded_for(&self, bytes: u64) -> DirAssignment {
+    pub(crate) fn least_loaded_for(&self, bytes: u64, is_cordoned: &dyn Fn(usize) -> bool) -> DirAssignment {
         let free = |number: &usize| self.all[*number].free_bytes.get();
-        let mut assignment = self.least_loaded();
+        let mut assignment = self.least_loaded(is_cordoned);
         if free(&assignment.number) < bytes + disk_full_threshold(u64::MAX) {
             assignment = self.assign(
-                (0..self.active_count).max_by_key(free).expect("at least one data directory must accept partitions"),
+                self.candidates(is_cordoned)
+                    .max_by_key(free)
+                    .expect("at least one data directory must accept partitions"),
             );
         }
         assignment.dir.free_bytes.update(|free| free.saturating_sub(bytes));
@@ -375,7 +384,7 @@ mod tests {
             4,
         );
         let spread = |count: usize| {
-            let assignments: Vec<DirAssignment> = (0..count).map(|_| dirs.least_loaded()).collect();
+            let assignments: Vec<DirAssignment> = (0..count).map(|_| dirs.least_loaded(&|_| false)).collect();
             let at = |number| assignments.iter().filter(|assignment| assignment.number() == number).count();
             ([at(0), at(1), at(2)], assignments[0].number())
         };
@@ -398,6 +407,6 @@ mod tests {
         );
         dirs.all.iter().zip([30, 13]).for_each(|(dir, free)| dir.free_bytes.set(free << 30));
         let _existing: Vec<DirAssignment> = (0..9).map(|_| dirs.assign(0)).collect();
-        assert_eq!([16, 10, 10].map(|size| dirs.least_loaded_for(size << 30).number()), [0, 1, 0]);
+        assert_eq!([16, 10, 10].map(|size| dirs.least_loaded_for(size << 30, &|_| false).number()), [0, 1, 0]);
     }
 }

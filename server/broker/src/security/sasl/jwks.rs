@@ -4,12 +4,12 @@
 //! fetch keeps the previous keys. Cores never wait for a fetch: a token with an unknown key is rejected and triggers an
 //! early refresh.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use credentials::http::{self, is_local};
 use jsonwebtoken::{Algorithm, DecodingKey};
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
@@ -23,9 +23,6 @@ const MAX_KEYS: usize = 256;
 /// Maximum number of signing keys tried to verify an OAuth token that has no key id. Limits the CPU time that an
 /// unauthenticated client can consume.
 const MAX_KEYS_TRIED: usize = 8;
-
-/// Downloads a URL from a server whose certificate one of the given CAs has signed. Blocks the calling thread.
-pub type Downloader = fn(&Url, Vec<CertificateDer<'static>>) -> Result<Vec<u8>, String>;
 
 /// A listener's cached token signing keys and their source. Shared by all cores.
 pub struct Jwks {
@@ -80,7 +77,7 @@ impl Jwks {
             needs_refresh: AtomicBool::new(false),
         };
         if jwks.is_file() {
-            jwks.fetch(None)?;
+            jwks.fetch()?;
         }
         Ok(Some(jwks))
     }
@@ -106,12 +103,13 @@ impl Jwks {
     ///
     /// # Errors
     /// If the source cannot be read or is not a JWKS. The previous keys stay in use.
-    pub fn fetch(&self, downloader: Option<Downloader>) -> Result<(), String> {
+    pub fn fetch(&self) -> Result<(), String> {
         match &self.source {
             Source::File(path) => self.load(&read_file(path)?),
             Source::Url(url, trusted) => {
-                let download = downloader.ok_or("this program has no HTTP client; use a file: URL")?;
-                self.load(&download(url, ca_certificates(trusted)?)?)
+                let host = url.host_str().unwrap_or_default();
+                let json = http::get(url, ca_certificates(trusted)?);
+                self.load(&json.map_err(|reason| format!("cannot fetch the JWKS from {host}: {reason}"))?)
             }
         }
     }
@@ -176,12 +174,6 @@ impl Key {
         let algorithms = algorithms.iter().copied().filter(is_allowed).collect();
         Some(Key { id: text("kid").map(str::to_owned), algorithms, public: public.ok()? })
     }
-}
-
-/// Returns true if the host of `url` is this machine.
-pub fn is_local(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 fn ca_certificates(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::consumers::{Fetched, fetch};
 use super::features::Feature;
-use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP};
+use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP, STREAMS_GROUP};
 use super::operator;
 use super::producers::Producer;
 use super::share_consumer::GROUP as SHARE_GROUP;
@@ -140,6 +140,7 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
     let groups = [
         (CLASSIC_GROUP, Feature::ClassicGroup),
         (CONSUMER_GROUP, Feature::ConsumerGroup),
+        (STREAMS_GROUP, Feature::StreamsGroup),
         (SHARE_GROUP, Feature::ShareGroup),
     ];
     let groups: Vec<_> = groups.into_iter().filter(|(_, feature)| workload.has(*feature)).collect();
@@ -181,8 +182,8 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
     }
 }
 
-/// Returns the number of offsets above the position at which the group's member has stopped, by topic. The member of the
-/// share group may also have left earlier offsets unacknowledged.
+/// Returns the number of offsets above the position at which the group's member has stopped, by topic. The member of
+/// the share group may also have left earlier offsets unacknowledged.
 async fn expected_lag(
     workload: &Workload,
     router: &mut Router,

@@ -17,7 +17,7 @@ use engine::shard::message::PartitionId;
 
 use super::features::Feature;
 use super::history::RecordId;
-use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP, Membership};
+use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP, GROUPS, Membership, STREAMS_GROUP};
 use super::producers::BULK_VALUE_BYTES;
 use super::workload::{EARLIEST, Phase, Target, Workload, record_ids, require};
 use crate::clients::error;
@@ -26,11 +26,12 @@ use crate::replicated::{Router, ms};
 
 pub(super) const SLOW_CONSUMER: &str = "slow consumer";
 /// The name of each consumer, and the feature that it belongs to.
-pub(super) const CONSUMERS: [(&str, Option<Feature>); 4] = [
+pub(super) const CONSUMERS: [(&str, Option<Feature>); 5] = [
     ("consumer", None),
     (SLOW_CONSUMER, Some(Feature::SlowConsumer)),
     (CLASSIC_GROUP, Some(Feature::ClassicGroup)),
     (CONSUMER_GROUP, Some(Feature::ConsumerGroup)),
+    (STREAMS_GROUP, Some(Feature::StreamsGroup)),
 ];
 
 /// The result of a fetch for one partition.
@@ -149,7 +150,7 @@ pub(super) async fn consume(workload: Rc<Workload>, mut router: Router, name: &'
         workload: workload.clone(),
         name,
         is_read_committed: name == CONSUMERS[0].0 || !router.rng.one_in(3),
-        membership: [CLASSIC_GROUP, CONSUMER_GROUP].contains(&name).then(|| Membership::new(name, &mut router)),
+        membership: GROUPS.contains(&name).then(|| Membership::new(name, &mut router)),
         router,
         positions: BTreeMap::new(),
         commits: BTreeMap::new(),
@@ -204,6 +205,7 @@ impl Consumer {
         let mut targets = self.workload.targets(&self.router);
         if let Some(membership) = &mut self.membership {
             membership.heartbeat(&mut self.router).await?;
+            membership.resolve_tasks(&targets);
             targets.retain(|target| membership.owns(target.id));
             self.positions.retain(|id, _| membership.owns(*id));
         }
@@ -326,7 +328,8 @@ impl Consumer {
             }
         }
         require(!acknowledged.is_empty())?;
-        self.workload.note(if self.name == CLASSIC_GROUP { Feature::ClassicGroup } else { Feature::ConsumerGroup });
+        let feature = CONSUMERS.iter().find_map(|(name, feature)| feature.filter(|_| *name == self.name));
+        self.workload.note(feature.expect("each kind of group is a feature"));
         Ok(())
     }
 }

@@ -48,6 +48,10 @@ features! {
     ConsumerGroup,
     /// A member of a share group has accepted a record.
     ShareGroup,
+    /// A member of a streams group has committed an offset.
+    StreamsGroup,
+    /// The dead letter of a rejected record has been read. Only a seed with a share group has one.
+    DeadLetters,
     /// A consumer that pauses for seconds between polls has received a record.
     SlowConsumer,
     /// A CreatePartitions request has succeeded.

@@ -148,6 +148,10 @@ impl History {
         &self.rules[&self.topics[&id.topic_id].name]
     }
 
+    pub(super) fn topic_name(&self, id: PartitionId) -> &str {
+        &self.topics[&id.topic_id].name
+    }
+
     /// Returns the partition's name as Kafka writes it.
     pub(super) fn name(&self, id: PartitionId) -> String {
         format!("{}-{}", self.topics[&id.topic_id].name, id.partition)
@@ -391,7 +395,8 @@ impl History {
             .map(|(offset, _)| format!("{name} has an old value, but not the record at {offset} that replaced it"))
     }
 
-    /// Returns the offsets and send times of the records that a consumer of the partition must still be able to receive.
+    /// Returns the offsets and send times of the records that a consumer of the partition must still be able to
+    /// receive.
     pub(super) fn required_records(&self, id: PartitionId) -> impl Iterator<Item = (i64, i64)> {
         let partition = &self.partitions[&id];
         let kept = partition.offsets.range(partition.start..);

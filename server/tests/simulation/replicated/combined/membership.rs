@@ -1,6 +1,7 @@
-//! A consumer's membership in a classic or a KIP-848 group. Each group has one member at a time, which reads all topics.
+//! A consumer's membership in a classic, KIP-848 or streams group. Each group has one member at a time, which reads all
+//! topics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::consumer_group_heartbeat::{
@@ -8,41 +9,58 @@ use engine::protocol::messages::consumer_group_heartbeat::{
 };
 use engine::protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
+use engine::protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse, Subtopology, TaskIds, Topology,
+};
 use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use engine::shard::message::PartitionId;
 
 use super::topics::TOPICS;
-use super::workload::require;
+use super::workload::{Target, require};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
 
 pub(super) const CLASSIC_GROUP: &str = "classic group";
 pub(super) const CONSUMER_GROUP: &str = "consumer group";
+pub(super) const STREAMS_GROUP: &str = "streams group";
+/// The groups that commit offsets.
+pub(super) const GROUPS: [&str; 3] = [CLASSIC_GROUP, CONSUMER_GROUP, STREAMS_GROUP];
 
 pub(super) struct Membership {
     pub group: &'static str,
     pub member_id: String,
     /// The generation or member epoch; 0 before the member has joined.
     pub epoch: i32,
-    /// The assignment in a KIP-848 group. The member of a classic group takes all partitions.
+    /// The assignment in a KIP-848 or streams group. The member of a classic group takes all partitions.
     assignment: BTreeSet<PartitionId>,
+    /// The active tasks in a streams group. Each topic is the source of a subtopology with the same name.
+    tasks: BTreeMap<String, Vec<i32>>,
 }
 
 impl Membership {
     pub(super) fn new(group: &'static str, router: &mut Router) -> Membership {
         let member_id = if group == CLASSIC_GROUP { String::new() } else { format!("member-{}", router.rng.next()) };
-        Membership { group, member_id, epoch: 0, assignment: BTreeSet::new() }
+        Membership { group, member_id, epoch: 0, assignment: BTreeSet::new(), tasks: BTreeMap::new() }
     }
 
     pub(super) fn owns(&self, id: PartitionId) -> bool {
         self.group == CLASSIC_GROUP || self.assignment.contains(&id)
     }
 
+    /// Finds the partitions of a streams group's tasks, which name their topics, among `targets`.
+    pub(super) fn resolve_tasks(&mut self, targets: &[Target]) {
+        if self.group == STREAMS_GROUP {
+            let has_task = |it: &&Target| self.tasks.get(&it.topic).is_some_and(|all| all.contains(&it.id.partition));
+            self.assignment = targets.iter().filter(has_task).map(|target| target.id).collect();
+        }
+    }
+
     /// Joins the group or sends a heartbeat. Succeeds if the consumer is a member.
     pub(super) async fn heartbeat(&mut self, router: &mut Router) -> Result<(), ConnectionLost> {
         let code = match self.epoch {
             _ if self.group == CONSUMER_GROUP => self.reconcile(router).await?,
+            _ if self.group == STREAMS_GROUP => self.reconcile_tasks(router).await?,
             0 => self.join(router).await?,
             generation_id => {
                 let member_id = self.member_id.as_str().into();
@@ -127,6 +145,41 @@ impl Membership {
             }
         }
         Ok(error(response.error_code))
+    }
+
+    async fn reconcile_tasks(&mut self, router: &mut Router) -> Result<ErrorCode, ConnectionLost> {
+        let subtopology = |topic: &'static str| Subtopology {
+            subtopology_id: topic.into(),
+            source_topics: vec![topic.into()],
+            ..Default::default()
+        };
+        let owned = self
+            .tasks
+            .iter()
+            .map(|(id, partitions)| TaskIds { subtopology_id: id.clone().into(), partitions: partitions.clone() });
+        let request = StreamsGroupHeartbeatRequest {
+            group_id: self.group.into(),
+            member_id: self.member_id.clone().into(),
+            member_epoch: self.epoch,
+            rebalance_timeout_ms: 6_000,
+            process_id: Some(self.member_id.clone().into()),
+            topology: (self.epoch == 0).then(|| Topology { epoch: 0, subtopologies: TOPICS.map(subtopology).into() }),
+            active_tasks: Some(owned.collect()),
+            standby_tasks: Some(Vec::new()),
+            warmup_tasks: Some(Vec::new()),
+            ..Default::default()
+        };
+        let reply = router.request_coordinator(self.group, &request, 1).await?;
+        let response: StreamsGroupHeartbeatResponse<'_> = reply.message();
+        let code = error(response.error_code);
+        assert_ne!(code, ErrorCode::InvalidRequest, "{:?}", response.error_message);
+        if code == ErrorCode::None {
+            self.epoch = response.member_epoch;
+        }
+        if let Some(tasks) = response.active_tasks {
+            self.tasks = tasks.into_iter().map(|it| (it.subtopology_id.to_string(), it.partitions)).collect();
+        }
+        Ok(code)
     }
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use engine::shard::message::PartitionId;
 
 use super::operator;
+use super::topics::QUEUE;
 use super::workload::{Workload, require, retry};
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
@@ -26,8 +27,8 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
         let counts = topic.partitions.iter().map(|partition| partition.replicas.len());
         workload.replica_counts.borrow_mut().entry(topic.name.clone()).or_default().extend(counts);
         let id = PartitionId { topic_id: topic.id, partition: 0 };
-        // The backup may be older than a deletion.
-        if !workload.history.borrow_mut().discover(&topic.name, id) {
+        // The backup may be older than a deletion. The dead letters of a lost cluster must not pass for new ones.
+        if topic.name == QUEUE || !workload.history.borrow_mut().discover(&topic.name, id) {
             retry(&mut router, async |router| operator::delete_topic(router, topic.id).await).await;
         } else if image.remote.partitions_of(topic.id).next().is_some() && !router.rng.one_in(4) {
             retry(&mut router, async |router| restore::resume_retention(router, &topic.name).await).await;

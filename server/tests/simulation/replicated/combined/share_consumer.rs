@@ -15,9 +15,10 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::record::batches;
 use engine::shard::message::PartitionId;
 
+use super::dead_letters::DeadLetters;
 use super::features::Feature;
 use super::operator;
-use super::topics::TOPICS;
+use super::topics::{QUEUE, TOPICS};
 use super::workload::{EARLIEST, Phase, Target, Workload, record_ids, require};
 use crate::clients::error;
 use crate::connection::ConnectionLost;
@@ -26,12 +27,23 @@ use crate::replicated::{Router, ms};
 pub(super) const GROUP: &str = "share group";
 const GROUP_RESOURCE: i8 = 32;
 const ACCEPT: i8 = 1;
+const REJECT: i8 = 3;
+/// With a dead-letter queue, the member rejects the offsets that are multiples of this number.
+const REJECTION_PERIOD: i64 = 5;
 
 /// Chooses the group's configs before its member starts.
 pub(super) async fn configure(workload: &Workload, router: &mut Router) -> Result<(), ConnectionLost> {
     let isolation = if workload.layout.shares_committed { "read_committed" } else { "read_uncommitted" };
-    let broker = router.random_broker();
-    operator::set_config(router, broker, (GROUP_RESOURCE, GROUP.to_owned()), "share.isolation.level", isolation).await
+    let mut configs = vec![("share.isolation.level", isolation)];
+    if workload.has(Feature::DeadLetters) {
+        configs.push(("errors.deadletterqueue.topic.name", QUEUE));
+        configs.push(("errors.deadletterqueue.copy.record.enable", *router.rng.pick(&["true", "true", "false"])));
+    }
+    for (name, value) in configs {
+        let broker = router.random_broker();
+        operator::set_config(router, broker, (GROUP_RESOURCE, GROUP.to_owned()), name, value).await?;
+    }
+    Ok(())
 }
 
 struct Member {
@@ -43,6 +55,7 @@ struct Member {
     /// The time of the first successful fetch from each partition, in milliseconds since the Unix epoch.
     first_fetch_ms: BTreeMap<PartitionId, i64>,
     received: BTreeSet<(PartitionId, i64)>,
+    dead_letters: DeadLetters,
 }
 
 /// Runs the member until it has received everything.
@@ -55,8 +68,9 @@ pub(super) async fn consume(workload: Rc<Workload>, router: Router) {
         assignment: BTreeSet::new(),
         first_fetch_ms: BTreeMap::new(),
         received: BTreeSet::new(),
+        dead_letters: DeadLetters::default(),
     };
-    while let Some(unfinished) = member.unfinished() {
+    while let Some(unfinished) = member.unfinished().or_else(|| member.dead_letters.first_missing(&workload)) {
         workload.set_status(GROUP, unfinished);
         if member.poll().await.is_err() {
             member.router.back_off().await;
@@ -112,6 +126,9 @@ impl Member {
             }
             result = self.fetch_from(leader, &targets).await.and(result);
         }
+        if self.workload.has(Feature::DeadLetters) && self.workload.has_reached(Phase::Draining) {
+            self.dead_letters.read(&self.workload, &mut self.router).await?;
+        }
         result
     }
 
@@ -140,7 +157,7 @@ impl Member {
         require(response.error_code == 0)
     }
 
-    /// Opens a share session, fetches once, and accepts the records.
+    /// Opens a share session, fetches once, and acknowledges the records.
     async fn fetch_from(&mut self, leader: i32, targets: &[Target]) -> Result<(), ConnectionLost> {
         let partition = |target: &Target| FetchPartition { partition_index: target.id.partition, ..Default::default() };
         let topics = targets.chunk_by(|one, next| one.id.topic_id == next.id.topic_id).map(|of_topic| FetchTopic {
@@ -175,7 +192,7 @@ impl Member {
                 let acknowledgement_batches = ranges.iter().map(|range| AcknowledgementBatch {
                     first_offset: *range.start(),
                     last_offset: *range.end(),
-                    acknowledge_types: vec![ACCEPT],
+                    acknowledge_types: range.clone().map(|offset| self.verdict(id, offset)).collect(),
                 });
                 let acknowledgement_batches: Vec<_> = acknowledgement_batches.collect();
                 if !acknowledgement_batches.is_empty() {
@@ -189,6 +206,11 @@ impl Member {
             self.acknowledge(leader, accepted).await?;
         }
         require(!has_failed)
+    }
+
+    fn verdict(&self, id: PartitionId, offset: i64) -> i8 {
+        let is_bad = offset % REJECTION_PERIOD == 0 && self.received.contains(&(id, offset));
+        if is_bad && self.workload.has(Feature::DeadLetters) { REJECT } else { ACCEPT }
     }
 
     fn receive(&mut self, id: PartitionId, bytes: &[u8], acquired: &[std::ops::RangeInclusive<i64>]) {
@@ -207,10 +229,22 @@ impl Member {
             member_id: Some(self.id.clone().into()),
             share_session_epoch: 1,
             is_renew_ack: false,
-            topics,
+            topics: topics.clone(),
         };
         let reply = self.router.request(leader, request, 2).await?;
-        require(reply.message::<ShareAcknowledgeResponse<'_>>().error_code == 0)?;
+        let response: ShareAcknowledgeResponse<'_> = reply.message();
+        require(response.error_code == 0)?;
+        for topic in &response.responses {
+            for data in topic.partitions.iter().filter(|data| data.error_code == 0) {
+                let id = PartitionId { topic_id: topic.topic_id, partition: data.partition_index };
+                let sent = topics.iter().filter(|it| it.topic_id == id.topic_id).flat_map(|it| &it.partitions);
+                let sent = sent.filter(|it| it.partition_index == id.partition);
+                for batch in sent.flat_map(|it| &it.acknowledgement_batches) {
+                    let rejected = (batch.first_offset..).zip(&batch.acknowledge_types).filter(|it| *it.1 == REJECT);
+                    rejected.for_each(|(offset, _)| self.dead_letters.expect(id, offset));
+                }
+            }
+        }
         self.workload.note(Feature::ShareGroup);
         Ok(())
     }

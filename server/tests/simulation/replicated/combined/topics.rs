@@ -24,6 +24,8 @@ pub(super) const TABLE: &str = "table";
 pub(super) const SCRATCH: &str = "scratch";
 /// The topic that fills the disks of seeds with `--max-disk` at the start, and gets no further records.
 pub(super) const ARCHIVE: &str = "archive";
+/// The dead-letter queue of the share group.
+pub(super) const QUEUE: &str = "dlq.rejected";
 /// The topics that producers and consumers use.
 pub(super) const TOPICS: [&str; 3] = [EVENTS, TABLE, SCRATCH];
 /// The partition count of a new topic.
@@ -80,6 +82,10 @@ impl Layout {
         if has_max_disk {
             let configs = vec![("retention.ms", "-1"), ("internal.segment.bytes", "131072"), ANY_TIMESTAMP];
             topics.push(TopicLayout { name: ARCHIVE, replicas: min_replicas, configs });
+        }
+        if features.has(Feature::DeadLetters) {
+            let configs = vec![("retention.ms", "-1"), ("errors.deadletterqueue.group.enable", "true"), ANY_TIMESTAMP];
+            topics.push(TopicLayout { name: QUEUE, replicas: (*rng.pick(&[min_replicas, 3])).min(brokers), configs });
         }
         let default_retention = match rng.below(3) {
             _ if !features.has(Feature::Restore) => DefaultRetention::Static,
@@ -208,6 +214,9 @@ pub(super) async fn set_up(workload: Rc<Workload>, mut router: Router) {
     }
     if leaves_node_empty {
         retry(&mut router, async |router| operator::undrain(router, layout.brokers as i32).await).await;
+    }
+    if workload.has(Feature::DeadLetters) {
+        retry(&mut router, async |router| create(&workload, router, QUEUE).await).await;
     }
     if workload.has(Feature::ShareGroup) {
         retry(&mut router, async |router| share_consumer::configure(&workload, router).await).await;

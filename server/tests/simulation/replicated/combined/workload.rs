@@ -13,7 +13,7 @@ use engine::shard::message::PartitionId;
 
 use super::features::Feature;
 use super::history::{History, RecordId};
-use super::topics::{ARCHIVE, Layout};
+use super::topics::{ARCHIVE, Layout, QUEUE};
 use super::{consumers, disk_limit, operator, producers, share_consumer};
 use crate::cluster::Cluster;
 use crate::connection::ConnectionLost;
@@ -189,10 +189,11 @@ impl Workload {
         }
     }
 
-    /// Returns the partitions in the router's metadata, except those of internal and deleted topics.
+    /// Returns the partitions in the router's metadata, except those of internal and deleted topics and of the
+    /// dead-letter queue.
     pub(super) fn all_targets(&self, router: &Router) -> Vec<Target> {
         let mut history = self.history.borrow_mut();
-        let listed = router.metadata.iter().filter(|((topic, _), _)| !topic.starts_with("__"));
+        let listed = router.metadata.iter().filter(|((topic, _), _)| !topic.starts_with("__") && topic != QUEUE);
         let targets = listed.map(|((topic, partition), view)| Target {
             id: PartitionId { topic_id: view.topic_id, partition: *partition },
             topic: topic.clone(),

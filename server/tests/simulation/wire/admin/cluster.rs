@@ -139,7 +139,7 @@ fn unsupported_feature_levels_are_rejected() {
     TestBroker::new(3, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         for (name, level, upgrade_type) in [
-            ("metadata.version", 28, 1),
+            ("metadata.version", 34, 1),
             ("metadata.version", 22, 2),
             ("kraft.version", 0, 1),
             ("kraft.version", 0, 2),
@@ -151,7 +151,7 @@ fn unsupported_feature_levels_are_rejected() {
             let reported = client.request(&feature(name, level, upgrade_type), 1).await;
             assert_eq!(reported.results[0].error_code, E::InvalidUpdateVersion.code());
         }
-        assert_eq!(client.request(&feature("metadata.version", 27, 1), 2).await.error_code, 0);
+        assert_eq!(client.request(&feature("metadata.version", 33, 1), 2).await.error_code, 0);
         let versions = client.request(&ApiVersionsRequest::default(), 0).await;
         assert_eq!(versions.api_keys.len(), corelog_broker::apis::served().count());
     });
@@ -186,29 +186,30 @@ fn release_upgrade_and_downgrade_set_feature_levels() {
             };
             (level("eligible.leader.replicas.version"), level("kraft.version"), level("metadata.version"))
         };
-        assert_eq!(levels(&mut client).await, (Some(1), Some(1), Some(27)));
-        let of_4_1 = [
+        assert_eq!(levels(&mut client).await, (Some(1), Some(1), Some(33)));
+        let of_4_4 = [
             ("eligible.leader.replicas.version", 1),
             ("group.version", 1),
             ("kraft.version", 1),
-            ("metadata.version", 27),
+            ("metadata.version", 33),
+            ("share.version", 2),
+            ("streams.version", 1),
             ("transaction.version", 2),
         ];
-        let of_4_0 = [("group.version", 1), ("kraft.version", 1), ("metadata.version", 25), ("transaction.version", 2)];
-        assert_eq!(client.request(&release(&of_4_1, 1), 2).await.error_code, 0);
-        // Going to 4.0 is rejected as an upgrade but accepted as a safe downgrade.
-        let rejected = client.request(&release(&of_4_0, 1), 2).await;
+        assert_eq!(client.request(&release(&of_4_4, 1), 2).await.error_code, 0);
+        let rejected = client.request(&release(&[("metadata.version", 31)], 1), 2).await;
         assert_eq!(rejected.error_code, E::InvalidUpdateVersion.code());
         let reason = "The update failed for all features since the following feature had an error: Invalid update version \
-                   25 for feature metadata.version. Can't downgrade the version of this feature without setting the \
+                   31 for feature metadata.version. Can't downgrade the version of this feature without setting the \
                    upgrade type to either safe or unsafe downgrade.";
         assert_eq!(rejected.error_message.as_deref(), Some(reason));
-        let down =
-            [&of_4_0[..], &[("eligible.leader.replicas.version", 0), ("share.version", 0), ("streams.version", 0)]];
-        assert_eq!(client.request(&release(&down.concat(), 2), 2).await.error_code, 0);
-        assert_eq!(levels(&mut client).await, (None, Some(1), Some(25)));
-        assert_eq!(client.request(&release(&of_4_1, 1), 2).await.error_code, 0);
-        assert_eq!(levels(&mut client).await, (Some(1), Some(1), Some(27)));
+        let lossy = client.request(&release(&[("metadata.version", 31)], 2), 2).await;
+        assert_eq!(lossy.error_code, E::InvalidUpdateVersion.code());
+        let down = [("eligible.leader.replicas.version", 0), ("share.version", 0), ("streams.version", 0)];
+        assert_eq!(client.request(&release(&down, 2), 2).await.error_code, 0);
+        assert_eq!(levels(&mut client).await, (None, Some(1), Some(33)));
+        assert_eq!(client.request(&release(&of_4_4, 1), 2).await.error_code, 0);
+        assert_eq!(levels(&mut client).await, (Some(1), Some(1), Some(33)));
     });
 }
 

@@ -7,13 +7,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::reconcile::is_subset;
 use super::records::Change;
 use super::{
-    Assignment, ClassicMetadata, ConsumerGroup, CurrentAssignment, GroupError, Member, MemberMetadata, MemberState,
-    MemberUpdate, Membership, fail, fenced_instance, millis, unknown_instance, unknown_member,
+    Assignment, ClassicMetadata, ConsumerDetails, ConsumerGroup, CurrentAssignment, GroupError, Member, MemberMetadata,
+    MemberUpdate,
 };
 use crate::coordinator::group::classic::{self, CONSUMER, ClassicGroup, protocols_of, read_subscription};
+use crate::coordinator::group::membership::reconcile::{contains, is_subset};
+use crate::coordinator::group::membership::{
+    MemberState, Sender, fail, fenced_instance, millis, unknown_instance, unknown_member,
+};
 use crate::coordinator::group::records::{assignment, member_keys_bytes};
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Ticket, Topics};
@@ -60,29 +63,30 @@ impl ConsumerGroup {
             return Ok(());
         }
         let id = if requested_id.is_empty() { new_id.as_str() } else { requested_id };
-        let membership = self.classic_membership(id, requested_id.is_empty(), instance_id)?;
+        let sender = self.classic_sender(id, requested_id.is_empty(), instance_id)?;
         let owned = named_partitions(
             subscription.owned_partitions.iter().map(|topic| (&*topic.topic, topic.partitions.clone())),
             cx.context.topics,
         );
         let update = |before: &MemberMetadata| MemberMetadata {
+            instance_id: instance_id.map(str::to_owned).or(before.instance_id.clone()),
             client: client.clone(),
             rack_id: subscription.rack_id.as_deref().map(str::to_owned).or(before.rack_id.clone()),
             rebalance_timeout_ms: classic::rebalance_timeout(request),
             subscribed: Arc::new(subscription.topics.iter().map(|topic| &**topic).collect()),
-            regex: None,
-            classic: Some(ClassicMetadata {
-                session_timeout_ms: request.session_timeout_ms,
-                protocols: protocols_of(request),
-            }),
-            ..before.clone()
+            details: ConsumerDetails {
+                regex: None,
+                assignor: before.details.assignor.clone(),
+                classic: Some(ClassicMetadata {
+                    session_timeout_ms: request.session_timeout_ms,
+                    protocols: protocols_of(request),
+                }),
+            },
         };
-        let member_update =
-            MemberUpdate { member_id: id, instance_id, update: &update, owned: Some(&owned), resolved_regex: None };
-        self.update_member(cx, &member_update, membership)?;
+        let member_update = MemberUpdate { member_id: id, update: &update, owned: Some(&owned), resolved_regex: None };
+        self.update_member(cx, &member_update, &sender)?;
         let now_ms = cx.context.now_ms;
-        let member = self.members.get_mut(id).expect("the member exists after its update");
-        member.session_deadline = Some(now_ms + millis(request.session_timeout_ms));
+        let member = self.extend_session(cx, id);
         member.rebalance_deadline = None;
         member.sync_deadline = Some(now_ms + millis(classic::rebalance_timeout(request)));
         let response = JoinGroupResponse {
@@ -99,48 +103,27 @@ impl ConsumerGroup {
     /// Returns true if the sender of a JoinGroup request is compatible with the group. It must use the `consumer`
     /// protocol type, and offer an assignment protocol that all existing classic-protocol members support.
     fn supports(&self, request: &JoinGroupRequest<'_>) -> bool {
-        let classic = self.members.values().filter_map(|member| member.metadata.classic.as_ref());
+        let classic = self.members.values().filter_map(|member| member.metadata.details.classic.as_ref());
         let common = classic::common_protocols(classic.map(|member| &member.protocols[..]));
         request.protocol_type == CONSUMER
             && request.protocols.iter().any(|protocol| classic::allows_protocol(&common, &protocol.name))
     }
 
-    fn classic_membership(
-        &self,
-        id: &str,
-        is_unknown: bool,
-        instance_id: Option<&str>,
-    ) -> Result<Membership, GroupError> {
+    fn classic_sender(&self, id: &str, is_unknown: bool, instance_id: Option<&str>) -> Result<Sender, GroupError> {
         let known = instance_id.and_then(|instance_id| self.instances.get(instance_id));
         match (instance_id, known) {
-            (Some(_), Some(known)) if is_unknown => Ok(Membership::ReturningStatic(known.clone())),
+            (Some(_), Some(known)) if is_unknown => Ok(Sender::ReturningStatic(known.clone())),
             (Some(instance_id), Some(known)) if known != id => fenced_instance(id, instance_id, known),
             (Some(instance_id), None) if !is_unknown => unknown_instance(instance_id),
-            _ if self.members.contains_key(id) => Ok(Membership::Existing),
-            _ => Ok(Membership::New),
+            _ => Ok(Sender::Member),
         }
     }
 
     /// Looks up a member, and fails unless it uses the classic protocol.
     fn classic_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<&Member, GroupError> {
         match self.find_member(member_id, instance_id)? {
-            member if member.metadata.classic.is_some() => Ok(member),
+            member if member.metadata.details.classic.is_some() => Ok(member),
             _ => unknown_member(member_id, &self.id),
-        }
-    }
-
-    /// Looks up a member, and checks that it owns `instance_id` if one is given.
-    fn find_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<&Member, GroupError> {
-        if let Some(instance_id) = instance_id {
-            match self.instances.get(instance_id) {
-                None => return unknown_instance(instance_id),
-                Some(known) if known != member_id => return fenced_instance(member_id, instance_id, known),
-                Some(_) => {}
-            }
-        }
-        match self.members.get(member_id) {
-            Some(member) => Ok(member),
-            None => unknown_member(member_id, &self.id),
         }
     }
 
@@ -160,7 +143,7 @@ impl ConsumerGroup {
     ) -> Result<SyncGroupResponse<'static>, GroupError> {
         let member = self.classic_member(&request.member_id, request.group_instance_id.as_deref())?;
         check_generation(member, request.generation_id)?;
-        let classic = member.metadata.classic.clone().expect("a classic member has classic metadata");
+        let classic = member.metadata.details.classic.clone().expect("a classic member has classic metadata");
         let (name, metadata) = classic.protocols.first().expect("a classic member has at least one protocol");
         let differs = |requested: Option<&str>, own: &str| requested.is_some_and(|requested| requested != own);
         if differs(request.protocol_type.as_deref(), CONSUMER) || differs(request.protocol_name.as_deref(), name) {
@@ -171,9 +154,7 @@ impl ConsumerGroup {
             return fail(ErrorCode::RebalanceInProgress, "");
         }
         let assignment = assignment_bytes(&member.current.assigned, metadata, cx.context.topics);
-        let member = self.members.get_mut(&*request.member_id).expect("the validated member exists");
-        member.sync_deadline = None;
-        member.session_deadline = Some(cx.context.now_ms + millis(classic.session_timeout_ms));
+        self.extend_session(cx, &request.member_id).sync_deadline = None;
         Ok(SyncGroupResponse {
             protocol_type: Some(CONSUMER.into()),
             protocol_name: Some(name.clone().into()),
@@ -203,10 +184,7 @@ impl ConsumerGroup {
                     || (current.state == MemberState::UnreleasedPartitions && !waits())
             }
         };
-        let group_timeout_ms = self.session_timeout_ms(cx);
-        let member = self.members.get_mut(member_id).expect("the validated member exists");
-        let timeout_ms = super::session_timeout_ms(&member.metadata, group_timeout_ms);
-        member.session_deadline = Some(cx.context.now_ms + timeout_ms);
+        self.extend_session(cx, member_id);
         if must_join {
             self.expect_join(cx, member_id);
             return ErrorCode::RebalanceInProgress;
@@ -217,16 +195,11 @@ impl ConsumerGroup {
     /// Returns true if the member cannot be given more partitions until other members revoke them. That is, every
     /// partition still missing from its target assignment is owned by another member.
     fn waits_for_others(&self, member_id: &str, current: &CurrentAssignment) -> bool {
-        let is_missing = |topic: &Uuid, partition: &i32| {
-            !current.assigned.get(topic).is_some_and(|assigned| assigned.contains(partition))
-        };
-        let is_held =
-            |topic: &Uuid, partition: &i32| self.owners.get(topic).is_some_and(|owners| owners.contains_key(partition));
         let target = self.targets.get(member_id).into_iter().flatten();
         target
             .flat_map(|(topic, partitions)| partitions.iter().map(move |partition| (topic, partition)))
-            .filter(|(topic, partition)| is_missing(topic, partition))
-            .all(|(topic, partition)| is_held(topic, partition))
+            .filter(|(topic, partition)| !contains(&current.assigned, topic, **partition))
+            .all(|(topic, partition)| self.is_owned(topic, *partition))
     }
 
     /// Sets the deadline by which a classic-protocol member that was told to rejoin must send JoinGroup. An existing
@@ -270,7 +243,7 @@ impl ConsumerGroup {
         cx.config.consumer.may_downgrade
             && !self.members.is_empty()
             && self.members.len() <= cx.config.max_size
-            && self.members.values().all(|member| member.metadata.classic.is_some())
+            && self.members.values().all(|member| member.metadata.details.classic.is_some())
             && self.classic_record_bytes(cx) <= cx.context.max_record_bytes
             && self.max_removal_bytes(self.len()) <= cx.context.max_step_bytes()
     }
@@ -282,7 +255,7 @@ impl ConsumerGroup {
     fn classic_record_bytes(&self, cx: &GroupContext<'_, '_>) -> usize {
         let name_bytes = |id: &Uuid| cx.context.topics.name(*id).map_or(0, str::len);
         let members = self.members.iter().map(|(id, member)| {
-            let MemberMetadata { instance_id, client, classic, .. } = &member.metadata;
+            let MemberMetadata { instance_id, client, details: ConsumerDetails { classic, .. }, .. } = &member.metadata;
             let protocol = classic.as_ref().and_then(|classic| classic.protocols.first());
             let assignment_sizes =
                 member.current.assigned.iter().map(|(id, indexes)| name_bytes(id) + 8 + 4 * indexes.len());
@@ -304,7 +277,7 @@ impl ConsumerGroup {
                 .all(|member| member.current.state == MemberState::Stable && member.current.epoch == self.epoch);
         let topics = cx.context.topics;
         let members = self.members.iter().filter_map(|(id, member)| {
-            let classic = member.metadata.classic.as_ref()?;
+            let classic = member.metadata.details.classic.as_ref()?;
             let metadata = classic.protocols.first().map(|(_, metadata)| metadata.clone()).unwrap_or_default();
             let member = classic::Member::restored(
                 member.metadata.instance_id.clone(),
@@ -318,9 +291,7 @@ impl ConsumerGroup {
         });
         let group = ClassicGroup::from_members(&self.id, self.epoch, members.collect(), cx.context.wall_clock_ms);
         for id in self.members.keys().cloned().collect::<Vec<_>>() {
-            self.change(cx, Change::CurrentTombstone(id.clone()));
-            self.change(cx, Change::TargetTombstone(id.clone()));
-            self.change(cx, Change::MemberTombstone(id));
+            self.delete_member(cx, &id);
         }
         self.write_tombstones(cx);
         group.complete_downgrade(cx, is_stable)
@@ -352,10 +323,13 @@ impl ConsumerGroup {
                 client: member.client.clone(),
                 rebalance_timeout_ms: member.rebalance_timeout_ms,
                 subscribed: Arc::new(topics.unwrap_or_default()),
-                classic: Some(ClassicMetadata {
-                    session_timeout_ms: member.session_timeout_ms,
-                    protocols: member.protocols.clone(),
-                }),
+                details: ConsumerDetails {
+                    classic: Some(ClassicMetadata {
+                        session_timeout_ms: member.session_timeout_ms,
+                        protocols: member.protocols.clone(),
+                    }),
+                    ..Default::default()
+                },
                 ..Default::default()
             };
             // If the client-side assignor gave a partition to two members, only the first keeps it.
@@ -367,8 +341,7 @@ impl ConsumerGroup {
             group.change(cx, Change::Target(id.clone(), assigned.clone()));
             let current = CurrentAssignment { epoch, previous_epoch: epoch, assigned, ..Default::default() };
             group.change(cx, Change::Current(id.clone(), current));
-            let deadline = cx.context.now_ms + millis(member.session_timeout_ms);
-            group.members.get_mut(id).expect("the member was just added").session_deadline = Some(deadline);
+            group.extend_session(cx, id);
         }
         Ok(group)
     }
@@ -389,7 +362,7 @@ fn check_upgrade(cx: &GroupContext<'_, '_>, classic: &ClassicGroup) -> Result<()
         "online upgrade is disabled."
     } else if classic.protocol_type() != Some(CONSUMER) {
         "the group does not use the consumer embedded protocol."
-    } else if classic.members().len() > config.max_size {
+    } else if classic.members().len() > config.membership.max_size {
         "the group size exceeds the consumer group maximum size."
     } else if upgrade_bytes(classic) > cx.context.max_step_bytes() {
         "its members' records exceed the size limit of one operation of the group coordinator."

@@ -214,7 +214,7 @@ impl ConsumerGroup {
     /// - `Background` if the cached result is stale. The refresh is then marked as in progress.
     /// - `None` if the cached result is recent or is already being refreshed.
     pub(crate) fn begin_regex_lookup(&mut self, regex: &str, now_ms: u64, refresh_ms: u64) -> Option<LookupMode> {
-        let Some(entry) = self.regexes.get_mut(regex) else { return Some(LookupMode::Blocking) };
+        let Some(entry) = self.protocol.regexes.get_mut(regex) else { return Some(LookupMode::Blocking) };
         let is_due = entry.resolved_at_ms.is_none_or(|at| now_ms >= at.saturating_add(refresh_ms));
         if !is_due || !matches!(entry.refresh, RefreshState::Idle) {
             return None;
@@ -226,7 +226,7 @@ impl ConsumerGroup {
     /// Stores the topics that a background refresh found for a subscription regex. The next heartbeat applies them to
     /// the group. The refresh fails if the topics have changed and need more than `memory_left` bytes.
     pub(crate) fn store_resolved_regex(&mut self, mut resolved_regex: ResolvedRegex, memory_left: usize) {
-        let Some(entry) = self.regexes.get_mut(&resolved_regex.regex) else { return };
+        let Some(entry) = self.protocol.regexes.get_mut(&resolved_regex.regex) else { return };
         match resolved_regex.topics() {
             Some(topics) if *topics == *entry.topics => resolved_regex.topics = Ok(entry.topics.clone()),
             Some(topics) if topics.memory_bytes() > memory_left => {
@@ -238,7 +238,7 @@ impl ConsumerGroup {
     }
 
     fn take_finished_refresh(&mut self, regex: &str) -> Option<ResolvedRegex> {
-        let entry = self.regexes.get_mut(regex)?;
+        let entry = self.protocol.regexes.get_mut(regex)?;
         match std::mem::replace(&mut entry.refresh, RefreshState::Idle) {
             RefreshState::Done(resolved_regex) => Some(resolved_regex),
             before => {
@@ -258,7 +258,7 @@ impl ConsumerGroup {
             Ok(topics) => topics,
             Err(reason) => {
                 // The regex was acceptable when there were fewer topics. Retry after the refresh interval.
-                if let Some(entry) = self.regexes.get_mut(regex) {
+                if let Some(entry) = self.protocol.regexes.get_mut(regex) {
                     tracing::warn!(
                         group = self.id,
                         "failed to refresh a regex subscription ({reason}); keeping the topics that the regex \
@@ -269,7 +269,7 @@ impl ConsumerGroup {
                 return false;
             }
         };
-        let changed = self.regexes.get(regex).is_none_or(|entry| entry.topics != *topics);
+        let changed = self.protocol.regexes.get(regex).is_none_or(|entry| entry.topics != *topics);
         if changed {
             self.change(
                 cx,
@@ -278,15 +278,16 @@ impl ConsumerGroup {
         }
         // The scan may have missed topics that changed while it ran.
         let is_current = *changes == cx.context.topics.change_count();
-        let entry = self.regexes.get_mut(regex).expect("the regex has an entry after its result is applied");
+        let entry = self.protocol.regexes.get_mut(regex).expect("the regex has an entry after its result is applied");
         (entry.resolved_at_ms, entry.refresh) = (is_current.then_some(cx.context.now_ms), RefreshState::Idle);
         changed
     }
 
     /// Deletes the stored topics of each regex with which no member subscribes any more.
     pub(super) fn drop_unused_regexes(&mut self, cx: &mut GroupContext<'_, '_>) {
-        let used = BTreeSet::from_iter(self.members.values().filter_map(|member| member.metadata.regex.as_ref()));
-        for regex in Vec::from_iter(self.regexes.keys().filter(|regex| !used.contains(regex)).cloned()) {
+        let used =
+            BTreeSet::from_iter(self.members.values().filter_map(|member| member.metadata.details.regex.as_ref()));
+        for regex in Vec::from_iter(self.protocol.regexes.keys().filter(|regex| !used.contains(regex)).cloned()) {
             self.change(cx, Change::Specific(ConsumerChange::RegexTombstone(regex)));
         }
     }

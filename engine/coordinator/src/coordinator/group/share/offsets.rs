@@ -10,7 +10,7 @@ use super::records::{Change, ShareChange};
 use super::{GroupContext, ShareGroup};
 use crate::coordinator::Topics;
 use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::consumer::MEMBER_RECORD_OVERHEAD_BYTES;
+use crate::coordinator::group::membership::MEMBER_RECORD_OVERHEAD_BYTES;
 use crate::coordinator::group::subscriptions::SubscribedTopics;
 use crate::memory::heap::{block_bytes, map_bytes, release_if_empty, tree_bytes};
 use crate::protocol::messages::alter_share_group_offsets::{
@@ -158,7 +158,7 @@ impl ShareGroup {
     /// as initializing. Returns `None` if there are none. Skips topics that do not fit into the group's record.
     pub(super) fn initialize_new(&mut self, cx: &mut GroupContext<'_, '_>) -> Option<Initialization> {
         let now_ms = cx.context.now_ms;
-        let mut after = self.partitions.clone().unwrap_or_default();
+        let mut after = self.protocol.partitions.clone().unwrap_or_default();
         let mut partitions: BTreeMap<Uuid, BTreeMap<i32, i64>> = BTreeMap::new();
         let mut bytes_left = self.max_partitions_bytes(cx).saturating_sub(after.record_bytes());
         for name in self.subscribed() {
@@ -195,7 +195,7 @@ impl ShareGroup {
     /// Records whether the share coordinator succeeded in creating the delivery state of `partitions`. After a failure,
     /// a later heartbeat triggers another attempt.
     pub(crate) fn initialized(&mut self, cx: &mut GroupContext<'_, '_>, partitions: &Assignment, succeeded: bool) {
-        let Some(mut after) = self.partitions.clone() else { return };
+        let Some(mut after) = self.protocol.partitions.clone() else { return };
         for (topic, partitions) in partitions {
             let Some(name) = cx.context.topics.name(*topic) else { continue };
             // Partitions whose initialization was cancelled in the meantime stay uninitialized.
@@ -210,20 +210,21 @@ impl ShareGroup {
                 }
             }
         }
-        if Some(&after) != self.partitions.as_ref() {
+        if Some(&after) != self.protocol.partitions.as_ref() {
             self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
     }
 
     /// Returns the partitions for which the share coordinator has created this group's delivery state.
     pub(crate) fn initialized_partitions(&self) -> Assignment {
-        let known = self.partitions.iter().flat_map(|known| &known.initialized);
+        let known = self.protocol.partitions.iter().flat_map(|known| &known.initialized);
         known.map(|(topic, known)| (*topic, known.partitions.clone())).collect()
     }
 
     /// Returns the names of the topics in which the group has delivery state, or is getting it.
     pub(crate) fn topics_with_state(&self) -> impl Iterator<Item = &str> {
-        let known = self.partitions.iter().flat_map(|it| it.initialized.values().chain(it.initializing.values()));
+        let known =
+            self.protocol.partitions.iter().flat_map(|it| it.initialized.values().chain(it.initializing.values()));
         known.map(|topic| topic.name.as_str())
     }
 
@@ -241,7 +242,7 @@ impl ShareGroup {
             return Err(ErrorCode::NonEmptyGroup);
         }
         let now_ms = cx.context.now_ms;
-        let mut after = self.partitions.clone().unwrap_or_default();
+        let mut after = self.protocol.partitions.clone().unwrap_or_default();
         let mut partitions: BTreeMap<Uuid, BTreeMap<i32, i64>> = BTreeMap::new();
         let mut responses = Vec::with_capacity(topics.len());
         for requested in topics {
@@ -297,7 +298,9 @@ impl ShareGroup {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
-        let Some(mut after) = self.partitions.clone() else { return Ok((Vec::new(), StateDeletion::default())) };
+        let Some(mut after) = self.protocol.partitions.clone() else {
+            return Ok((Vec::new(), StateDeletion::default()));
+        };
         let mut rejected = Vec::new();
         let mut to_delete = Assignment::new();
         let mut reject = |name: &str, reason: &'static str| {
@@ -331,9 +334,9 @@ impl ShareGroup {
     /// Completes DeleteShareGroupOffsets by recording that the share coordinator has deleted the group's delivery state
     /// for `topics`.
     pub(crate) fn finish_delete_offsets(&mut self, cx: &mut GroupContext<'_, '_>, topics: &BTreeSet<Uuid>) {
-        let Some(mut after) = self.partitions.clone() else { return };
+        let Some(mut after) = self.protocol.partitions.clone() else { return };
         after.deleting.retain(|id, _| !topics.contains(id));
-        if Some(&after) != self.partitions.as_ref() {
+        if Some(&after) != self.protocol.partitions.as_ref() {
             self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
     }
@@ -347,7 +350,7 @@ impl ShareGroup {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
-        let Some(before) = self.partitions.clone() else { return Ok(StateDeletion::default()) };
+        let Some(before) = self.protocol.partitions.clone() else { return Ok(StateDeletion::default()) };
         let mut to_delete = Assignment::new();
         for (topic, known) in before.initialized.iter().chain(&before.initializing) {
             to_delete.entry(*topic).or_default().extend(&known.partitions);

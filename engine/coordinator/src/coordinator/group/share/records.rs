@@ -1,22 +1,17 @@
 //! The log records of a share group. Every change to the group's persistent state is one record.
-//!
-//! Invariant: live changes and replayed records both go through [`ShareGroup::apply`].
-//!
-//! [`ShareGroup::apply`]: super::ShareGroup::apply
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::offsets::{StatePartitions, TopicPartitions};
-use super::{CurrentAssignment, Member, MemberMetadata, ShareGroup};
+use super::{CurrentAssignment, MemberMetadata};
+use crate::coordinator::Record;
 use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
-    self, MEMBER_BYTES, STRINGS_FIT, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
+    self, STRINGS_FIT, assignment, impl_change_codec, impl_partition_targets, list_partitions, value,
 };
-use crate::coordinator::snapshots::SnapshotChunk;
-use crate::coordinator::{Record, Step};
 use crate::protocol::data::share_group_current_member_assignment_value::{
-    self, ShareGroupCurrentMemberAssignmentValue,
+    ShareGroupCurrentMemberAssignmentValue, TopicPartitions as AssignedPartitions,
 };
 use crate::protocol::data::share_group_member_metadata_value::ShareGroupMemberMetadataValue;
 use crate::protocol::data::share_group_state_partition_metadata_value::{
@@ -34,18 +29,19 @@ use crate::protocol::value::{decode_key, decode_value, encode_key};
 use crate::protocol::{DecodeError, RecordData, Uuid};
 
 /// A state change of a share group, stored as one record.
-pub(crate) type Change = records::Change<MemberMetadata, CurrentAssignment, ShareChange>;
+pub(crate) type Change = records::Change<Uuid, (), ShareChange>;
 
+impl_partition_targets!(ShareGroupTargetAssignmentMemberValue, TopicPartition);
 impl_change_codec! {
     group: (ShareGroupMetadataKey, ShareGroupMetadataValue),
     member: (ShareGroupMemberMetadataKey, metadata_value, metadata_of),
     target_epoch: (ShareGroupTargetAssignmentMetadataKey, ShareGroupTargetAssignmentMetadataValue),
-    target: (ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMemberValue, TopicPartition),
+    target: (ShareGroupTargetAssignmentMemberKey, target_value, target_of),
     current: (ShareGroupCurrentMemberAssignmentKey, current_value, current_of),
     specific: ShareChange,
 }
 
-/// A persisted change of group state that exists for share groups but not for consumer groups.
+/// A persisted change of group state that only share groups have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShareChange {
     /// Sets the group's list of partitions for which the share coordinator stores delivery state.
@@ -91,22 +87,17 @@ fn metadata_of(value: &ShareGroupMemberMetadataValue<'_>) -> MemberMetadata {
         rack_id: value.rack_id.as_deref().map(str::to_owned),
         client: Client { id: value.client_id.to_string(), host: value.client_host.to_string() },
         subscribed: Arc::new(value.subscribed_topic_names.iter().map(|topic| &**topic).collect()),
+        ..Default::default()
     }
 }
 
 fn current_value(current: &CurrentAssignment) -> ShareGroupCurrentMemberAssignmentValue {
-    let topic = |(topic_id, partitions): (&Uuid, &BTreeSet<i32>)| {
-        share_group_current_member_assignment_value::TopicPartitions {
-            topic_id: *topic_id,
-            partitions: partitions.iter().copied().collect(),
-        }
-    };
     ShareGroupCurrentMemberAssignmentValue {
         member_epoch: current.epoch,
         previous_member_epoch: current.previous_epoch,
         // As in Kafka, share group members are always in the stable state.
         state: 0,
-        assigned_partitions: current.assigned.iter().map(topic).collect(),
+        assigned_partitions: list_partitions!(current.assigned, AssignedPartitions),
     }
 }
 
@@ -116,6 +107,7 @@ fn current_of(value: ShareGroupCurrentMemberAssignmentValue) -> CurrentAssignmen
         epoch: value.member_epoch,
         previous_epoch: value.previous_member_epoch,
         assigned: assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))),
+        ..Default::default()
     }
 }
 
@@ -151,46 +143,5 @@ fn partitions_of(value: &ShareGroupStatePartitionMetadataValue<'_>) -> StatePart
         initializing: topics(&value.initializing_topics),
         initialized: topics(&value.initialized_topics),
         deleting: deleting.map(|topic| (topic.topic_id, topic.topic_name.to_string())).collect(),
-    }
-}
-
-/// Methods for snapshots, which write the group's whole state to the log again so that older records can be deleted.
-impl ShareGroup {
-    /// Writes the group's whole state to the log again, so that its older records can be deleted. The records are
-    /// queued in `step`: first the group-level ones, then the members in id order.
-    ///
-    /// A large group takes several calls, because `chunk` limits how much one call writes. Returns the id of the last
-    /// member written, to be passed as `after` in the next call. Returns `None` when the group is complete.
-    pub(in crate::coordinator) fn write_snapshot(
-        &self,
-        after: Option<&str>,
-        chunk: &mut SnapshotChunk,
-        step: &mut Step,
-    ) -> Option<String> {
-        let mut push = |chunk: &mut SnapshotChunk, change: Change| chunk.push(step, change.record(&self.id));
-        if after.is_none() {
-            push(chunk, Change::Group { epoch: self.epoch, hash: self.hash });
-            push(chunk, Change::TargetEpoch(self.assignment_epoch));
-            if let Some(partitions) = &self.partitions {
-                push(chunk, Change::Specific(ShareChange::Partitions(partitions.clone())));
-            }
-        }
-        let member_state = |member: &Member| (member.metadata.clone(), member.current.clone());
-        snapshot_members(&self.members, &self.targets, after, chunk, member_state, push)
-    }
-
-    /// Returns the estimated size of the group's records, in bytes.
-    pub(crate) fn size_bytes(&self) -> u64 {
-        let members = self.members.values().map(|member| {
-            let MemberMetadata { rack_id, client, subscribed } = &member.metadata;
-            rack_id.as_ref().map_or(0, String::len)
-                + client.id.len()
-                + client.host.len()
-                + subscribed.record_bytes()
-                + assignment_bytes(&member.current.assigned)
-                + 3 * (self.id.len() + MEMBER_BYTES)
-        });
-        let known = self.partitions.as_ref().map(StatePartitions::record_bytes);
-        (members.chain(known).chain(self.targets.values().map(assignment_bytes)).sum::<usize>() + MEMBER_BYTES) as u64
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use crate::coordinator::group::admin::not_found_message;
 use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::consumer::{self, GroupError};
+use crate::coordinator::group::membership::{MEMBER_RECORD_OVERHEAD_BYTES, check_record_size};
 use crate::coordinator::group::share::offsets::Initialization;
 use crate::coordinator::group::share::offsets::StateDeletion;
-use crate::coordinator::group::share::{self, ShareGroup};
-use crate::coordinator::group::{Client, Group, GroupContext, GroupCoordinator, GroupReply};
+use crate::coordinator::group::share::{self, Share, ShareGroup};
+use crate::coordinator::group::{Client, Group, GroupContext, GroupCoordinator, GroupError, GroupReply};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponseTopic,
@@ -190,27 +190,13 @@ impl GroupCoordinator {
         share::check_heartbeat(request)?;
         let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
         let ids = [id, &*request.member_id, request.rack_id.as_deref().unwrap_or_default(), &*client.id].map(str::len);
-        if names.chain(ids).sum::<usize>() + consumer::MEMBER_RECORD_OVERHEAD_BYTES > context.max_record_bytes {
-            return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
-        }
-        if !self.groups.contains_key(id) {
-            if request.member_epoch != 0 {
-                let reason = match request.member_epoch {
-                    -1 => format!("Group {id} not found."),
-                    _ => format!("Share group {id} not found."),
-                };
-                return Err(GroupError(ErrorCode::GroupIdNotFound, reason));
-            }
+        check_record_size(names.chain(ids).sum::<usize>() + MEMBER_RECORD_OVERHEAD_BYTES, context.max_record_bytes)?;
+        if request.member_epoch == 0 && !self.groups.contains_key(id) {
             self.groups.insert(id.to_owned(), Group::Share(ShareGroup::new(id)));
         }
-        let Some(Group::Share(group)) = self.groups.get_mut(id) else {
-            return Err(GroupError(ErrorCode::GroupIdNotFound, format!("Group {id} is not a share group.")));
-        };
-        let result = group.heartbeat(&mut GroupContext { context, config: &self.config, step }, request, client);
-        let deadline = group.deadline_of(&request.member_id);
-        self.schedule_by(id, deadline);
-        self.remove_if_unused(id);
-        result
+        self.with_member::<Share, _>(context, step, [id, &request.member_id], |group, cx| {
+            group.heartbeat(cx, request, client)
+        })
     }
 
     fn describe_share(&self, id: &str, context: &Context<'_>) -> DescribedGroup<'static> {

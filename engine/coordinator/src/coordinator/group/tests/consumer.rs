@@ -3,7 +3,7 @@
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::consumer::records::Change;
-use crate::coordinator::group::consumer::{ClassicMetadata, MemberMetadata};
+use crate::coordinator::group::consumer::{ClassicMetadata, ConsumerDetails, MemberMetadata};
 use crate::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use crate::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
@@ -484,7 +484,14 @@ fn sync_tolerates_classic_member_record_without_protocols() {
     let classic = Some(ClassicMetadata { session_timeout_ms: 600_000, protocols: Vec::new() });
     let mut harness = Harness::new();
     for change in [
-        Change::Member("m".to_owned(), MemberMetadata { classic, rebalance_timeout_ms: 1_000, ..Default::default() }),
+        Change::Member(
+            "m".to_owned(),
+            MemberMetadata {
+                details: ConsumerDetails { classic, ..Default::default() },
+                rebalance_timeout_ms: 1_000,
+                ..Default::default()
+            },
+        ),
         Change::Group { epoch: 1, hash: 0 },
     ] {
         harness.log.push((None, change.record("g")));

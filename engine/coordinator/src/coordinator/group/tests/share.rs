@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::config::ShareGroupConfig;
+use crate::coordinator::group::config::MembershipConfig;
 use crate::coordinator::group::share::offsets::Initialization;
 use crate::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
@@ -123,7 +123,7 @@ fn assignment_waits_for_the_interval() {
 #[test]
 fn invalid_epochs_and_members_are_rejected() {
     let mut harness = Harness::with(GroupConfig {
-        share: ShareGroupConfig { max_size: 1, ..GroupConfig::default().share },
+        share: MembershipConfig { max_size: 1, ..GroupConfig::default().share },
         ..GroupConfig::default()
     });
     assert_eq!(harness.share_heartbeat_error("a", 0, &[]), ErrorCode::InvalidRequest);

@@ -71,6 +71,8 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     supported("controller.quota.window.num", T::Int, Some("11"), V::AtLeast(1), Fixed),
     /// The length of each sample window for controller mutation quotas.
     supported("controller.quota.window.size.seconds", T::Int, Some("1"), V::AtLeast(1), Fixed),
+    /// The data directories of this broker that get no new replicas, or * for all.
+    supported("cordoned.log.dirs", T::List, Some(""), V::Any, PerBroker),
     /// The replication factor of topics created without an explicit one.
     supported("default.replication.factor", T::Int, Some("1"), V::AtLeast(1), Fixed),
     /// How long a delegation token is valid before it must be renewed.
@@ -170,9 +172,9 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     supported("group.share.record.lock.duration.ms", T::Int, Some("30000"), V::Between(1_000, 3_600_000), Fixed),
     /// The default time that a share group member may go without a heartbeat before it is removed.
     supported("group.share.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
-    /// The default assignment interval reported in the configs of streams groups.
+    /// The default minimum time between two target assignments of a streams group.
     supported("group.streams.assignment.interval.ms", T::Int, Some("1000"), V::AtLeast(0), Dynamic),
-    /// The default heartbeat interval reported in the configs of streams groups.
+    /// The default heartbeat interval for members of streams groups.
     supported("group.streams.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     /// The maximum assignment interval that can be configured for a streams group.
     supported("group.streams.max.assignment.interval.ms", T::Int, Some("15000"), V::AtLeast(0), Fixed),
@@ -181,9 +183,9 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     /// The maximum session timeout that can be configured for a streams group.
     supported("group.streams.max.session.timeout.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
     /// The maximum number of members in a streams group.
-    ignored("group.streams.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
+    supported("group.streams.max.size", T::Int, Some("2147483647"), V::AtLeast(1), Fixed),
     /// The maximum number of standby replicas that can be configured for a streams group.
-    ignored("group.streams.max.standby.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
+    supported("group.streams.max.standby.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
     /// The minimum assignment interval that can be configured for a streams group.
     supported("group.streams.min.assignment.interval.ms", T::Int, Some("0"), V::AtLeast(0), Fixed),
     /// The minimum heartbeat interval that can be configured for a streams group.
@@ -191,8 +193,8 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     /// The minimum session timeout that can be configured for a streams group.
     supported("group.streams.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     /// The default number of standby replicas per task in streams groups.
-    ignored("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
-    /// The default session timeout reported in the configs of streams groups.
+    supported("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
+    /// The default time that a streams group member may go without a heartbeat before it is removed.
     supported("group.streams.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     /// The interval at which the controller moves leadership back to the preferred replicas. A broker that has
     /// restarted does not wait for this interval.
@@ -569,22 +571,19 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     ignored("controller.performance.always.log.threshold.ms", T::Long, Some("2000"), V::AtLeast(0), Fixed),
     /// The interval between log messages about controller performance.
     ignored("controller.performance.sample.period.ms", T::Long, Some("60000"), V::AtLeast(100), Fixed),
-    /// Whether a controller makes itself a voter. If true, a controller that is not an initial voter refuses to start;
-    /// use `corelog cluster add-controller`.
+    /// Whether a node with the controller role makes itself a voter at its first start.
     supported("controller.quorum.auto.join.enable", T::Boolean, Some("false"), V::Any, Fixed),
     /// The maximum size of a fetch from the metadata log.
     ignored("controller.quorum.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
     /// The maximum size of a fetch from a metadata snapshot.
     ignored("controller.quorum.fetch.snapshot.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
-    /// The data directories that get no new partitions. See --retire-dir.
-    ignored("cordoned.log.dirs", T::List, Some(""), V::Any, Fixed),
     /// The highest level of the feature corelog.version that this node supports. A new cluster starts at this level, so
     /// it can still be rolled back to an older release. The default is the highest level of the installed release.
     supported(MAX_VERSION, T::Int, None, V::AtLeast(1), Fixed),
     /// Whether missing dead-letter topics are created.
-    ignored("errors.deadletterqueue.auto.create.topics.enable", T::Boolean, Some("false"), V::Any, Fixed),
+    supported("errors.deadletterqueue.auto.create.topics.enable", T::Boolean, Some("false"), V::Any, Fixed),
     /// The required prefix of the names of dead-letter topics.
-    ignored("errors.deadletterqueue.topic.name.prefix", T::String, Some("dlq."), V::Any, Fixed),
+    supported("errors.deadletterqueue.topic.name.prefix", T::String, Some("dlq."), V::Any, Fixed),
     /// Whether an empty follower skips the records in tiered storage.
     ignored("follower.fetch.last.tiered.offset.enable", T::Boolean, Some("false"), V::Any, Fixed),
     /// The maximum rate, in bytes per second, at which all leaders together send data to this broker's throttled
@@ -609,23 +608,23 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     /// The Java class that stores share group state.
     ignored("group.share.persister.class.name", T::String, None, V::Any, Fixed),
     /// The lag up to which a streams task counts as caught up.
-    ignored("group.streams.acceptable.recovery.lag", T::Long, Some("10000"), V::AtLeast(0), Fixed),
+    supported("group.streams.acceptable.recovery.lag", T::Long, Some("10000"), V::AtLeast(0), Fixed),
     /// Whether a separate thread assigns the tasks of streams groups.
     ignored("group.streams.assignor.offload.enable", T::Boolean, Some("true"), V::Any, Fixed),
     /// The task assignors for streams groups.
-    ignored("group.streams.assignors", T::List, Some("sticky"), V::Any, Fixed),
+    ignored("group.streams.assignors", T::List, Some("sticky"), V::OneOf(&["sticky"]), Fixed),
     /// The delay before the first assignment of a streams group.
-    ignored("group.streams.initial.rebalance.delay.ms", T::Int, Some("3000"), V::AtLeast(0), Fixed),
+    supported("group.streams.initial.rebalance.delay.ms", T::Int, Some("3000"), V::AtLeast(0), Fixed),
     /// The upper limit for the warm-up tasks of a streams group.
     ignored("group.streams.max.warmup.replicas", T::Int, Some("20"), V::AtLeast(0), Fixed),
     /// The lower limit for streams.task.offset.interval.ms.
-    ignored("group.streams.min.task.offset.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
+    supported("group.streams.min.task.offset.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
     /// The default number of warm-up tasks in streams groups.
     ignored("group.streams.num.warmup.replicas", T::Int, Some("2"), V::AtLeast(0), Fixed),
     /// The client tags over which standby tasks are spread.
-    ignored("group.streams.rack.aware.assignment.tags", T::List, Some(""), V::Any, Fixed),
+    supported("group.streams.rack.aware.assignment.tags", T::List, Some(""), V::Any, Fixed),
     /// The default interval between reports of task offsets.
-    ignored("group.streams.task.offset.interval.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
+    supported("group.streams.task.offset.interval.ms", T::Int, Some("60000"), V::AtLeast(1), Fixed),
     /// The Java class that stores the topologies of streams groups.
     ignored("group.streams.topology.description.plugin.class", T::Class, None, V::Any, Fixed),
     /// The delay before a file of the metadata log is deleted.

@@ -7,21 +7,20 @@
 //!
 //! Invariant: a partition is added only if it is free, that is, neither assigned to nor being revoked by any member.
 
-use super::{Assignment, CurrentAssignment, MemberState};
-use crate::protocol::Uuid;
+use super::{CurrentAssignment, MemberState, Partitions};
 
-/// Computes a consumer group member's next assignment on the way from `current` to `target`. Returns `None` if nothing
+/// Computes a member's next assignment on the way from `current` to `target`. Returns `None` if nothing
 /// changes. The result has no assignment epochs.
 ///
 /// `owned` holds the partitions that the member reports owning, if its request lists them. `is_free` returns true for a
 /// partition that no member owns.
-pub(crate) fn next(
-    current: &CurrentAssignment,
+pub(crate) fn next<K: Ord + Clone + Default>(
+    current: &CurrentAssignment<K>,
     target_epoch: i32,
-    target: &Assignment,
-    owned: Option<&Assignment>,
-    is_free: impl Fn(Uuid, i32) -> bool,
-) -> Option<CurrentAssignment> {
+    target: &Partitions<K>,
+    owned: Option<&Partitions<K>>,
+    is_free: impl Fn(&K, i32) -> bool,
+) -> Option<CurrentAssignment<K>> {
     let next = match current.state {
         MemberState::Stable if current.epoch == target_epoch => return None,
         MemberState::Stable | MemberState::UnreleasedPartitions => {
@@ -41,21 +40,21 @@ pub(crate) fn next(
     (!same_as_before).then_some(next)
 }
 
-fn step_towards_target(
-    current: &CurrentAssignment,
+fn step_towards_target<K: Ord + Clone + Default>(
+    current: &CurrentAssignment<K>,
     epoch: i32,
     target_epoch: i32,
-    target: &Assignment,
-    owned: Option<&Assignment>,
-    is_free: impl Fn(Uuid, i32) -> bool,
-) -> CurrentAssignment {
-    let mut assigned = Assignment::new();
-    let mut revoking = Assignment::new();
+    target: &Partitions<K>,
+    owned: Option<&Partitions<K>>,
+    is_free: impl Fn(&K, i32) -> bool,
+) -> CurrentAssignment<K> {
+    let mut assigned = Partitions::new();
+    let mut revoking = Partitions::new();
     for (topic, partitions) in &current.assigned {
         for partition in partitions {
-            let keeps = target.get(topic).is_some_and(|wanted| wanted.contains(partition));
+            let keeps = contains(target, topic, *partition);
             let to = if keeps { &mut assigned } else { &mut revoking };
-            to.entry(*topic).or_default().insert(*partition);
+            to.entry(topic.clone()).or_default().insert(*partition);
         }
     }
     let step = |epoch: i32, state, assigned, revoking| {
@@ -69,29 +68,30 @@ fn step_towards_target(
     let mut state = MemberState::Stable;
     for (topic, partitions) in target {
         for partition in partitions {
-            let has = assigned.get(topic).is_some_and(|has| has.contains(partition));
-            if has {
+            if contains(&assigned, topic, *partition) {
                 continue;
             }
-            if is_free(*topic, *partition) {
-                assigned.entry(*topic).or_default().insert(*partition);
+            if is_free(topic, *partition) {
+                assigned.entry(topic.clone()).or_default().insert(*partition);
             } else {
                 state = MemberState::UnreleasedPartitions;
             }
         }
     }
-    step(target_epoch, state, assigned, Assignment::new())
+    step(target_epoch, state, assigned, Partitions::new())
 }
 
 /// Returns true if the two assignments have a partition in common.
-pub(crate) fn overlaps(some: &Assignment, other: &Assignment) -> bool {
-    let topic = |(topic, partitions): (&Uuid, &std::collections::BTreeSet<i32>)| {
-        other.get(topic).is_some_and(|others| !others.is_disjoint(partitions))
-    };
-    some.iter().any(topic)
+fn overlaps<K: Ord>(some: &Partitions<K>, other: &Partitions<K>) -> bool {
+    some.iter().any(|(key, partitions)| other.get(key).is_some_and(|others| !others.is_disjoint(partitions)))
+}
+
+/// Returns true if `all` has a partition.
+pub(crate) fn contains<K: Ord>(all: &Partitions<K>, key: &K, partition: i32) -> bool {
+    all.get(key).is_some_and(|partitions| partitions.contains(&partition))
 }
 
 /// Returns true if every partition of `some` is also in `other`.
-pub(crate) fn is_subset(some: &Assignment, other: &Assignment) -> bool {
+pub(crate) fn is_subset<K: Ord>(some: &Partitions<K>, other: &Partitions<K>) -> bool {
     some.iter().all(|(topic, partitions)| other.get(topic).is_some_and(|others| partitions.is_subset(others)))
 }

@@ -74,7 +74,7 @@ step_faults() {
   if grep -q '^faults: .* skipped' "$STEP_DIR/faults.log"; then return 77; fi
 }
 step_kill9() { build_release; scripts/chaos/kill9.sh; }
-step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; }
+step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; PROTOCOL=streams scripts/chaos/kill-streams.sh; }
 step_flink() { scripts/chaos/flink.sh; }
 step_burrow() { scripts/chaos/burrow.sh; }
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }

@@ -6,7 +6,8 @@ earliest() { configs --entity-type groups --entity-name "$1" --alter --add-confi
 
 share_feature() { # share groups are enabled without any setup
   kafka $T.FeatureCommand --bootstrap-server "$BOOTSTRAP" describe >"$WORK/out"
-  want 'share.version.*FinalizedVersionLevel: [12]' "$WORK/out"
+  want 'share.version.*FinalizedVersionLevel: 2' "$WORK/out"
+  kafka $T.FeatureCommand --bootstrap-server "$BOOTSTRAP" upgrade --release-version 4.4
 }
 share_lag() { # ShareClients.java has completed 8 of this group's 15 records
   share_groups --describe --group share-lag-$RUN >"$WORK/out"

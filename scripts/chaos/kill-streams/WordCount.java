@@ -27,6 +27,7 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.Grouped;
 import org.apache.kafka.streams.kstream.KStream;
 import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.processor.StateRestoreListener;
 import org.apache.kafka.streams.state.QueryableStoreTypes;
 
 /**
@@ -43,6 +44,8 @@ public final class WordCount {
     private static final String CHANGELOG = APPLICATION + "-" + STORE + "-changelog";
     private static final int PARTITIONS = 4;
     private static final int WORDS = 997;
+    /** True if the broker assigns the tasks (KIP-1071). */
+    private static final boolean HAS_STREAMS_GROUP = "streams".equals(System.getenv("PROTOCOL"));
 
     private WordCount() {}
 
@@ -117,9 +120,13 @@ public final class WordCount {
         // Make the changelog eligible for compaction quickly.
         settings.put("topic.segment.ms", 1000);
         settings.put("topic.min.cleanable.dirty.ratio", "0.01");
-        // Static membership lets a restarted instance rejoin without waiting for the session timeout.
-        settings.put("group.instance.id", "one");
-        settings.put("session.timeout.ms", 10_000);
+        if (HAS_STREAMS_GROUP) {
+            settings.put("group.protocol", "streams");
+        } else {
+            // Static membership lets a restarted instance rejoin without waiting for the session timeout.
+            settings.put("group.instance.id", "one");
+            settings.put("session.timeout.ms", 10_000);
+        }
         StreamsBuilder builder = new StreamsBuilder();
         var strings = Serdes.String();
         KStream<String, String> lines = builder.stream(LINES);
@@ -133,7 +140,8 @@ public final class WordCount {
         return new KafkaStreams(builder.build(), settings);
     }
 
-    private static void run(String bootstrap, String stateDir) {
+    /** Prints each state, each restore from the changelog, and every second the numbers of tasks. */
+    private static void run(String bootstrap, String stateDir) throws InterruptedException {
         KafkaStreams streams = application(bootstrap, stateDir);
         streams.setStateListener((now, before) -> {
             System.out.println(now);
@@ -141,8 +149,29 @@ public final class WordCount {
                 Runtime.getRuntime().halt(3);
             }
         });
+        streams.setGlobalStateRestoreListener(new StateRestoreListener() {
+            @Override
+            public void onRestoreStart(TopicPartition partition, String store, long start, long end) {}
+
+            @Override
+            public void onBatchRestored(TopicPartition partition, String store, long end, long records) {}
+
+            @Override
+            public void onRestoreEnd(TopicPartition partition, String store, long records) {
+                System.out.println("RESTORED " + records);
+            }
+        });
         Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
         streams.start();
+        while (HAS_STREAMS_GROUP) {
+            int standby = streams.metadataForLocalThreads().stream().mapToInt(it -> it.standbyTasks().size()).sum();
+            System.out.println("TASKS active " + activeTasks(streams) + " standby " + standby);
+            Thread.sleep(1000);
+        }
+    }
+
+    private static int activeTasks(KafkaStreams streams) {
+        return streams.metadataForLocalThreads().stream().mapToInt(it -> it.activeTasks().size()).sum();
     }
 
     /** Waits until the application has consumed all input, then verifies its output. */
@@ -187,7 +216,7 @@ public final class WordCount {
         }
         try (KafkaStreams streams = application(bootstrap, stateDir)) {
             streams.start();
-            while (streams.state() != KafkaStreams.State.RUNNING) {
+            while (streams.state() != KafkaStreams.State.RUNNING || activeTasks(streams) < 2 * PARTITIONS) {
                 Thread.sleep(100);
                 if (System.nanoTime() > deadline) {
                     fail("the application did not restore its state: " + streams.state());

@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.TreeSet;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -19,6 +20,7 @@ import org.apache.kafka.clients.admin.ListShareGroupOffsetsSpec;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.AcknowledgeType;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
@@ -31,8 +33,8 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * Checks record limits, lock renewal, lag and group configs with Apache Kafka's Java share consumer. The checks mostly
- * wait for heartbeats and locks, so they run concurrently, each with its own topic and group.
+ * Checks record limits, lock renewal, lag, group configs and dead letters with Apache Kafka's Java share consumer. The
+ * checks mostly wait for heartbeats and locks, so they run concurrently, each with its own topic and group.
  *
  * <p>Arguments: the broker address and a unique run id. Prints {@code pass NAME} or {@code FAIL NAME: REASON} for each
  * check, then {@code end}.
@@ -63,6 +65,8 @@ public final class ShareClients {
         checks.put("delivery and lock limits of a group", ShareClients::groupLimits);
         checks.put("renewal can be disabled", ShareClients::disabledRenewal);
         checks.put("bounds of the group configs", ShareClients::bounds);
+        checks.put("dead letters with copies", () -> deadLetters(true));
+        checks.put("dead letters without copies", () -> deadLetters(false));
         Pattern only = Pattern.compile(System.getenv().getOrDefault("INTEROP_ONLY", ""));
         checks.keySet().removeIf(name -> !only.matcher("share groups: java: " + name).find());
 
@@ -172,6 +176,38 @@ public final class ShareClients {
                 same(List.of(range.getKey(), value, isAccepted),
                         List.of(range.getKey(), value, min <= value && value <= max));
             }
+        }
+    }
+
+    private static void deadLetters(boolean copies) throws Exception {
+        String queue = "dlq." + copies + "-" + run;
+        var topic = new NewTopic(queue, 1, (short) 1).configs(Map.of("errors.deadletterqueue.group.enable", "true"));
+        admin.createTopics(List.of(topic)).all().get();
+        String name = prepare("dead-" + copies, 3, Map.of("share.delivery.count.limit", "2",
+                "errors.deadletterqueue.topic.name", queue, "errors.deadletterqueue.copy.record.enable", "" + copies));
+        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "auto.offset.reset", "earliest");
+        try (Member member = new Member(name, 3);
+                var reader = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+            List<ConsumerRecord<String, String>> records = member.take();
+            member.consumer.acknowledge(records.get(0), AcknowledgeType.ACCEPT);
+            member.consumer.acknowledge(records.get(1), AcknowledgeType.REJECT);
+            same(member.finish(records.subList(2, 3), AcknowledgeType.RELEASE), Optional.empty());
+            same(member.finish(member.take(), AcknowledgeType.RELEASE), Optional.empty());
+            reader.assign(List.of(new TopicPartition(queue, 0)));
+            TreeSet<String> letters = new TreeSet<>();
+            for (long end = System.currentTimeMillis() + TIMEOUT_MS; letters.size() < 2 && System.currentTimeMillis() < end; ) {
+                for (var letter : reader.poll(Duration.ofMillis(200))) {
+                    StringBuilder text = new StringBuilder();
+                    letter.headers().forEach(it -> text.append(it.key() + "=" + new String(it.value()) + " "));
+                    letters.add(text + "key=" + letter.key() + " value=" + letter.value());
+                }
+            }
+            // In this check, a record's offset equals its delivery count and its value.
+            String format = "@topic=%1$s @partition=0 @offset=%2$d @group=%1$s @delivery.count=%2$d @message=%3$s"
+                    .replace("@", "__dlq.errors.") + " key=null value=%4$s";
+            same(List.copyOf(letters), List.of(
+                    format.formatted(name, 1, "Offset rejected by client.", copies ? 1 : null),
+                    format.formatted(name, 2, "Offset delivery count exceeded the threshold.", copies ? 2 : null)));
         }
     }
 

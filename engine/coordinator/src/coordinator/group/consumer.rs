@@ -1,6 +1,6 @@
 //! A consumer group (KIP-848), in which the coordinator computes the assignment and delivers it in heartbeat responses.
 //!
-//! [`Membership`] has the members and epochs. This module adds subscriptions by regex and the assignors, and
+//! `Membership` has the members and epochs. This module adds subscriptions by regex and the assignors, and
 //! `migration` lets classic members take part in the group.
 
 mod limits;

@@ -1,8 +1,8 @@
 //! A streams group (KIP-1071), whose members run the tasks of one Kafka Streams application.
 //!
-//! A *task* is one partition of a subtopology. The first member sends the [`topology`], from which a [`plan`] derives
+//! A *task* is one partition of a subtopology. The first member sends the `topology`, from which a `plan` derives
 //! the tasks and the internal topics. While a topic is missing or wrongly partitioned, the group is `NotReady` and
-//! assigns nothing. Otherwise the [`assignor`] gives each task to one member as an *active* task, and to others as
+//! assigns nothing. Otherwise the `assignor` gives each task to one member as an *active* task, and to others as
 //! *standby* tasks, which keep copies of its state. The members are the threads of the application's processes.
 //!
 //! Invariants: at most one member owns an active task. No two members of one process own the same task in any role,

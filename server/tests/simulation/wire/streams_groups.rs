@@ -61,7 +61,7 @@ pub(super) fn join_request(member: &str, topology: Topology<'static>) -> Streams
     }
 }
 
-/// An instance of the application, which takes and gives up tasks at once.
+/// An instance of the application, which accepts and revokes tasks without delay.
 #[derive(Default, Clone)]
 struct Member {
     id: &'static str,

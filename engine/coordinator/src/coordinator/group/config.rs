@@ -53,7 +53,7 @@ pub struct StreamsConfig {
     pub rack_aware_tags: String,
     /// How often members report the offsets of their state (`group.streams.task.offset.interval.ms`).
     pub task_offset_interval_ms: i32,
-    /// The lag that members are told to accept (`group.streams.acceptable.recovery.lag`), in records.
+    /// The acceptable lag in heartbeat responses (`group.streams.acceptable.recovery.lag`), in records.
     pub acceptable_recovery_lag: i64,
 }
 

@@ -47,7 +47,7 @@ pub(crate) trait Protocol: Debug + Clone + Default {
     /// The group epoch and the assignment epoch of a new group.
     const INITIAL_EPOCH: i32 = 0;
 
-    /// What has assignable partitions, such as a topic.
+    /// The key of a set of assignable partitions, such as a topic id.
     type Key: Debug + Clone + Ord + Default;
     /// The metadata that only the members of such groups have.
     type Details: Debug + Clone + PartialEq + Default;

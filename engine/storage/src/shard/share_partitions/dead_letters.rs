@@ -207,7 +207,7 @@ impl Shares {
         Ok(spans)
     }
 
-    /// Fills `batch` from the log. A record that is deleted, or corrupt for good, gets a dead letter without its key
+    /// Fills `batch` from the log. A record that is deleted or beyond repair gets a dead letter without its key
     /// and value.
     async fn copy_records(
         &self,

@@ -214,6 +214,12 @@ mod node_seeds {
     }
 
     #[test]
+    fn one_node_combines_features() {
+        let run_seed = replicated::combined::run_single_node;
+        check_workload(WorkloadSpec { test: "one_node_combines_features", run_seed, ..COMBINED }, 2);
+    }
+
+    #[test]
     fn tiered_node_survives_store_faults() {
         check_workload(TIERED_NODE, 6);
     }

@@ -82,6 +82,15 @@ struct Seed {
 pub(crate) fn run_seed(number: u64) -> Outcome {
     let mut rng = TestRng::new(number, 0);
     let brokers = *rng.pick(&[1, 3, 3, 4, 4, 4, 4, 5]);
+    run_with(number, rng, brokers)
+}
+
+/// Runs one seed on a single node.
+pub(crate) fn run_single_node(number: u64) -> Outcome {
+    run_with(number, TestRng::new(number, 2), 1)
+}
+
+fn run_with(number: u64, mut rng: TestRng, brokers: usize) -> Outcome {
     let features = Features::choose(&mut rng, brokers);
     let mut faults = Faults::swarm(number, false);
     if features.has(Feature::Shortages) {

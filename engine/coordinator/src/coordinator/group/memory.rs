@@ -21,7 +21,7 @@ const GROWTH_BYTES: usize = 256 << 10;
 const SUBSCRIPTION_GROWTH_FACTOR: usize = 40;
 /// The most memory that assigning a partition can add to a group, in bytes. A member's first partition of a topic takes
 /// the most.
-const PARTITION_GROWTH_BYTES: usize = 1_500;
+pub(super) const PARTITION_GROWTH_BYTES: usize = 1_500;
 
 /// Memory of a group's entries in the coordinator's maps, in bytes, without its id.
 const GROUP_BYTES: usize = entry_bytes::<String, Group>()
@@ -98,11 +98,12 @@ impl GroupCoordinator {
                 }
             }
             GroupRequest::StreamsHeartbeat { request, client, .. } => {
-                return match group {
-                    Some(Group::Streams(group)) if group.is_keep_alive(request, client) => 0,
-                    // The growth depends on the topology, so the request is undone if it has taken too much.
-                    _ => usize::MAX,
+                let group = match group {
+                    Some(Group::Streams(group)) if group.is_keep_alive(request, client) => return 0,
+                    Some(Group::Streams(group)) => Some(group),
+                    _ => None,
                 };
+                return GROWTH_BYTES + super::streams::max_growth(group, request, context.topics) + self.group_bytes(id);
             }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
@@ -194,11 +195,12 @@ impl GroupCoordinator {
         id: &str,
         request: GroupRequest,
     ) -> Step {
-        let may_exceed = self.max_growth(context, id, &request) > context.memory_left;
+        let growth = self.max_growth(context, id, &request);
+        let may_exceed = growth > context.memory_left;
         let memory_error = request.memory_error(context.max_record_bytes);
         // A streams group also keeps state that no record holds.
         let may_grow_without_records =
-            !request.bypasses_backpressure() || may_exceed && matches!(request, GroupRequest::StreamsHeartbeat { .. });
+            !request.bypasses_backpressure() || growth > 0 && matches!(request, GroupRequest::StreamsHeartbeat { .. });
         let before = if may_exceed { self.groups.get(id).cloned() } else { None };
         let bytes_before = self.total_group_bytes;
         let step = self.dispatch(context, ticket, request);

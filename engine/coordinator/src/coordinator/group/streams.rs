@@ -10,6 +10,7 @@
 
 mod assignor;
 mod describe;
+mod growth;
 mod heartbeat;
 mod plan;
 pub(crate) mod records;
@@ -26,6 +27,7 @@ use super::{Group, GroupContext};
 use crate::memory::heap::{block_bytes, map_bytes, named_bytes, release_if_empty, shared_bytes};
 use crate::protocol::Uuid;
 use crate::stats::limits::Limit;
+pub(super) use growth::max_growth;
 pub use heartbeat::StreamsHeartbeatReply;
 use plan::Plan;
 pub use plan::{InternalTopic, Status};

@@ -6,6 +6,9 @@ use crate::coordinator::group::tests::{Harness, commit_request};
 use crate::coordinator::group::{Client, GroupReply};
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use crate::protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
+use crate::protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, Subtopology, TaskOffset, Topology,
+};
 
 fn join(group: &str, member: &str, metadata: usize) -> GroupRequest {
     let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![7; metadata].into() };
@@ -97,4 +100,56 @@ fn memory_reserve_keeps_existing_groups_working() {
         Reply::Group(GroupReply::Commit(_)) => {}
         other => panic!("an existing group should be able to use the reserve: {other:?}"),
     }
+}
+
+/// Returns the heartbeat with which `member` joins a streams group, and reports `offsets` task offsets.
+fn streams_join(member: &str, subtopology_id: &str, offsets: i32) -> GroupRequest {
+    let id = || subtopology_id.to_owned().into();
+    let subtopology = Subtopology { subtopology_id: id(), source_topics: vec!["t".into()], ..Default::default() };
+    let offset = |partition| TaskOffset { subtopology_id: id(), partition, offset: 0 };
+    let request = StreamsGroupHeartbeatRequest {
+        group_id: "g".into(),
+        member_id: member.to_owned().into(),
+        rebalance_timeout_ms: 60_000,
+        topology: Some(Topology { epoch: 0, subtopologies: vec![subtopology] }),
+        active_tasks: Some(Vec::new()),
+        standby_tasks: Some(Vec::new()),
+        warmup_tasks: Some(Vec::new()),
+        task_offsets: Some((0..offsets).map(offset).collect()),
+        ..Default::default()
+    };
+    GroupRequest::StreamsHeartbeat { request: Box::new(request), version: 1, client: Client::default() }
+}
+
+#[test]
+fn the_description_of_a_streams_group_is_no_larger_than_its_charge() {
+    let mut harness = Harness::new();
+    let id = "s".repeat(30_000);
+    for member in ["a", "b", "c"] {
+        harness.call(streams_join(member, &id, 100));
+    }
+    let reply = harness.call(GroupRequest::StreamsDescribe(vec!["g".to_owned()]));
+    let Reply::Group(GroupReply::StreamsDescribe(groups)) = reply else { panic!("{reply:?}") };
+    let offsets = groups[0].members.iter().flat_map(|member| &member.task_offsets);
+    let described: usize = offsets.map(|it| it.subtopology_id.len()).sum();
+    assert_eq!(described, 300 * id.len());
+    assert!(described <= harness.memory_bytes(), "{}", harness.memory_bytes());
+}
+
+#[test]
+fn a_streams_heartbeat_never_takes_more_than_the_memory_that_is_left() {
+    let id = "s".repeat(30_000);
+    let mut outcomes = Vec::new();
+    for memory_left in (10..26).map(|power| 1 << power) {
+        let mut harness = Harness::new();
+        harness.call(streams_join("a", &id, 0));
+        harness.advance(10_000);
+        let before = harness.memory_bytes();
+        harness.memory_left = memory_left;
+        let reply = harness.call(streams_join("b", &id, 100));
+        assert!(harness.memory_bytes() <= before + memory_left, "{memory_left}");
+        outcomes.push(matches!(reply, Reply::Rejected(_)));
+    }
+    outcomes.dedup();
+    assert_eq!(outcomes, [true, false]);
 }

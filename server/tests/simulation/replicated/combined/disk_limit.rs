@@ -78,6 +78,8 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
 pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
     // For each replica that a move has brought to a broker, whether the broker has ever had space for it.
     let mut arrivals = vec![BTreeMap::new(); workload.layout.brokers];
+    // For each broker, the first segments of the archive in the last sample.
+    let mut starts = vec![BTreeMap::new(); workload.layout.brokers];
     // For each broker with a full disk, the offset of the image that was last sampled. A broker that has just started
     // learns of its replicas after its disk has filled.
     let mut full_disk_offsets = vec![None; workload.layout.brokers];
@@ -88,7 +90,7 @@ pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
             let offset = broker.has_full_disk.get().then_some(image.offset);
             let has_changed = std::mem::replace(&mut full_disk_offsets[index], offset) != offset;
             if tick == 0 || has_changed {
-                sample(&workload, broker, &image, &mut arrivals[index]);
+                sample(&workload, broker, &image, &mut arrivals[index], &mut starts[index]);
             }
         }
     }
@@ -117,7 +119,13 @@ fn list_directories(broker: &Broker) -> BTreeMap<String, Directory> {
     directories
 }
 
-fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals: &mut BTreeMap<PartitionId, bool>) {
+fn sample(
+    workload: &Workload,
+    broker: &Broker,
+    image: &MetadataImage,
+    arrivals: &mut BTreeMap<PartitionId, bool>,
+    starts: &mut BTreeMap<PartitionId, i64>,
+) {
     let mut history = workload.history.borrow_mut();
     let directories = list_directories(broker);
     let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
@@ -127,7 +135,7 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
     let undrained = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get() as u64).sum();
     let mut undrained_internal_bytes: u64 = undrained;
     let mut deletable = Vec::new();
-    let mut archive_starts = Vec::new();
+    let mut archive_starts = BTreeMap::new();
     for id in history.partitions() {
         let state = image.partition(id.topic_id, id.partition).filter(|it| it.replicas.contains(&broker.node_id));
         let Some(state) = state else {
@@ -159,11 +167,14 @@ fn sample(workload: &Workload, broker: &Broker, image: &MetadataImage, arrivals:
             archive_starts.extend(directory.first_segment.map(|start| (id, start)));
         }
     }
+    // No client reads the archive. A start counts once two samples show it, because a restart removes the segments that
+    // no checkpoint lists one by one, and writes them again from the journal.
+    for (id, before) in std::mem::replace(starts, archive_starts) {
+        starts.get(&id).into_iter().for_each(|start| history.observe_start(id, before.min(*start), workload.now_ms()));
+    }
     used_bytes += 2 * undrained_internal_bytes;
     if used_bytes + TOLERANCE_BYTES >= threshold || broker.has_full_disk.get() {
         history.occurred.insert(Feature::MaxDisk);
         deletable.into_iter().for_each(|id| history.allow_disk_limit_deletion(id, workload.now_ms() + GRACE_MS));
     }
-    // No client reads the archive.
-    archive_starts.into_iter().for_each(|(id, start)| history.observe_start(id, start, workload.now_ms()));
 }

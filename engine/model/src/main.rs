@@ -13,6 +13,7 @@
 mod bootstrap;
 mod compaction;
 mod dynamic_quorum;
+mod mirroring;
 mod replication;
 mod tiering;
 mod truncation;
@@ -127,6 +128,8 @@ fn main() {
         run::<bootstrap::Cfg>("bootstrap", &which),
         run::<dynamic_quorum::Cfg>("dynamic-quorum", &which),
         run::<tiering::Cfg>("tiering", &which),
+        run::<mirroring::Cfg>("mirroring", &which),
+        run::<mirroring::pipeline::Cfg>("mirroring", &which),
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));

@@ -23,6 +23,7 @@ fn main() -> std::io::Result<()> {
     for (name, bytes) in engine::node::remote_admin::fuzzing::seeds() {
         save(&root.join("remote"), &name, &bytes)?;
     }
+    mirrored_batches(&root.join("mirror"))?;
     batches(&root.join("batch"))
 }
 
@@ -110,6 +111,14 @@ fn batch(codec: Codec) -> Vec<u8> {
     builder.append(NOW, None, Some(b""), &[(b"trace", Some(b"1")), (b"none", None)]);
     builder.append(NOW - 9, Some(b""), None, &[(b"", Some(b""))]);
     builder.finish()
+}
+
+fn mirrored_batches(folder: &Path) -> std::io::Result<()> {
+    let at = |offset: i64, batch: Vec<u8>| [&offset.to_be_bytes()[..], &batch[8..]].concat();
+    let marker = wire::record::control::reset_marker(NOW).to_vec();
+    let records = [at(10, batch(Codec::None)), at(20, batch(Codec::Lz4)), at(23, marker)].concat();
+    save(folder, "gap-and-marker", &[&[10, 0, 1][..], &records].concat())?;
+    save(folder, "skip", &[&[5, 10, 1][..], &records].concat())
 }
 
 fn batches(folder: &Path) -> std::io::Result<()> {

@@ -2,8 +2,8 @@
 //! uses.
 //!
 //! All of the engine is deterministic given an [`io::Io`], so it can run in a simulator. It must not know client
-//! connections, authentication or the command line. This crate has only the modules [`node`] and [`inspect`]. It
-//! re-exports the others from the crates below it, which `engine/docs/architecture.md` shows.
+//! connections, authentication or the command line. This crate has only the modules [`node`], [`mirror`] and
+//! [`inspect`]. It re-exports the others from the crates below it, which `engine/docs/architecture.md` shows.
 //!
 //! Start from [`node::NodeConfig`], with which [`node::start`] starts a core, and from [`node::Core`], the handle
 //! through which the server uses that core.
@@ -12,6 +12,7 @@
 extern crate engine_runtime;
 
 pub mod inspect;
+pub mod mirror;
 pub mod node;
 
 pub use engine_client as client;

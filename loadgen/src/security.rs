@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result};
 use clap::{Args, ValueEnum};
-use credentials::client::{self, Sasl, tls_config};
+use credentials::client::{self, tls_config};
 use credentials::stores::{Store, Stores, read_file};
 use engine_client::sasl::{Credentials, Password};
 use engine_client::security::Security;
@@ -55,12 +55,7 @@ impl SecurityArgs {
         };
         let credentials = match &self.user {
             Some(user) => Some(self.credentials(user.clone())?),
-            None => configured.sasl.map(|sasl| match sasl {
-                Sasl::Password(client::Password { scram, user, password, is_token }) => {
-                    Credentials::Password(Password { scram, user, password, is_token })
-                }
-                Sasl::OAuth(source) => Credentials::OAuth(Arc::new(move || source.first_message())),
-            }),
+            None => configured.sasl.map(Credentials::from),
         };
         Ok(Security { tls, credentials })
     }

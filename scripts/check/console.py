@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -140,8 +141,9 @@ class Console:
             done = subprocess.run(["bash", "-c", f"{function}; {line}"], cwd=folder, env=environment, input=stdin, text=True,
                                   capture_output=True, timeout=TIMEOUT_S)
             assert not os.listdir(folder), f"the shell has executed a part of a name in: {line}"
-        # `corelog explain` exits with status 3 if it finds a problem.
-        assert done.returncode == 0 or done.returncode == 3 and line.startswith("corelog explain"), f"{line}\n{done}"
+        # These commands exit with status 3 if they find a problem.
+        is_check = line.startswith(("corelog explain", "corelog mirror status"))
+        assert done.returncode == 0 or done.returncode == 3 and is_check, f"{line}\n{done}"
         return done.stdout
 
     def tab_to(self, target):
@@ -594,6 +596,77 @@ def check_decommission(browser, options):
     run_on_cluster(browser, options, 4, cancel_decommission, decommission)
 
 
+def check_mirror(browser, options):
+    """A single node mirrors another one, which then loses records."""
+    environment = {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"]}
+
+    def corelog(*arguments, status=0):
+        command = [BROKER, *arguments, "-b", CLIENT["bootstrap.servers"]]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, text=True, capture_output=True, timeout=TIMEOUT_S)
+        assert done.returncode == status, done
+        return done.stdout
+
+    def write_to_source():
+        records = [{"partition": 0, "value": "record"}] * 5
+        wait_until("the source to accept records", lambda: source.api.call("POST", "/topics/orders/records", {"records": records}))
+
+    def restart_source(change_files):
+        assert source.stop() == 0, source.ending()
+        change_files()
+        source.start()
+        wait_until("the source", source.check_alive)
+
+    def no_mirrors(ui):
+        ui.open("/mirrors")
+        expect(ui.main).to_contain_text("corelog mirror create")
+        ui.view_in_both_themes("no-mirrors")
+        assert "corelog_mirror_" not in ui.api.probe("/metrics")
+
+    def mirror_copies(ui):
+        source.api.call("POST", "/topics", {"name": "orders", "partitions": 2})
+        write_to_source()
+        restart_source(lambda: shutil.copytree(data, earlier))
+        write_to_source()
+        corelog("mirror", "create", "backup", "--topics", "orders")
+        wait_until("the copy", lambda: len(ui.api.get("/topics/orders/records")["items"]) == 10)
+        ui.page.reload()
+        expect(ui.column("Mirrors", "State")).to_have_text(["Mirroring"])
+        ui.view_in_both_themes("mirrors")
+        ui.go_to("Mirrors", "backup", "orders")
+        expect(ui.main).to_contain_text("This topic is a copy")
+        assert "rejects producers" in corelog("explain", "topic", "orders")
+
+    def mirror_stops(ui):
+        corelog("mirror", "alter", "backup", "--pause")
+        restart_source(lambda: (shutil.rmtree(data), earlier.rename(data)))
+        corelog("mirror", "alter", "backup", "--resume")
+        stopped = 'corelog_mirror_partitions{mirror="backup",state="stopped"} 1\n'
+        wait_until("the stopped partition in the metrics", lambda: stopped in ui.api.probe("/metrics"))
+        assert "corelog_mirror_lag_offsets" not in ui.api.probe("/metrics"), "an unknown lag is exported"
+        for subject in [], ["orders"], ["orders-0"]:
+            printed = corelog("explain", *subject, status=3)
+            expected = "has stopped copying orders-0", "corelog mirror failover backup", "corelog mirror resync backup"
+            assert all(text in printed for text in expected), printed
+        ui.go_to("Mirrors", "backup")
+        expect(ui.column("Stopped partitions", "Partition")).to_have_text(["orders-0"])
+        expect(ui.column("Topics", "State")).to_have_text(["Stopped"])
+        ui.view_in_both_themes("mirror")
+        assert "orders" in ui.run_command(dry_run=False)
+        for remedy in ui.main.get_by_role("region", name="Stopped partitions").get_by_role("code").all_text_contents():
+            assert remedy in printed, (remedy, printed)
+            corelog(*remedy.split()[1:], "--dry-run")
+        ui.main.get_by_role("link", name="orders-0").click()
+        expect(ui.main.get_by_role("article").first).to_contain_text("mirror_stopped")
+
+    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder, WebBroker(*SMALL_BROKER, port=PORT + 40) as source:
+        data = Path(source.folder.name, "data")
+        earlier = data.with_name("earlier")
+        Path(folder, "backup.properties").write_text(f"bootstrap.servers=127.0.0.1:{source.port}\n")
+        with WebBroker(*SMALL_BROKER, "--mirror-dir", folder) as broker:
+            Console(browser, broker.api, options, environment).run(no_mirrors, mirror_copies, mirror_stops)
+            broker.check_alive()
+
+
 def log_in(ui, user, password=None):
     ui.expect_title("Log in to Corelog")
     ui.fill({"User name": user, "Password": password or PASSWORDS[user]})
@@ -661,7 +734,7 @@ def limited_user(ui):
         ui.button("Produce").click()
     expect(ui.dialog.get_by_role("alert")).to_contain_text("Permission denied")
     ui.finish("Cancel")
-    for section in "Clients", "ACLs", "Users":
+    for section in "Mirrors", "Clients", "ACLs", "Users":
         ui.go_to(section)
         expect(ui.main.get_by_role("alert")).to_contain_text("Permission denied")
     ui.go_to("Overview")
@@ -750,8 +823,8 @@ def check_certificate(browser, options):
 
 
 def main():
-    parts = {"cluster": check_cluster, "decommission": check_decommission, "password": check_password, "token": check_token,
-             "certificate": check_certificate}
+    parts = {"cluster": check_cluster, "decommission": check_decommission, "mirror": check_mirror, "password": check_password,
+             "token": check_token, "certificate": check_certificate}
     parser = argparse.ArgumentParser(prog="console.sh")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (all)")
     parser.add_argument("--keep", type=Path, metavar="DIR")

@@ -4,7 +4,7 @@
 #   scripts/check/fuzz.sh [SECONDS]    fuzz each target for this long (60)
 #   scripts/check/fuzz.sh TARGET FILE  replay a saved input
 #   scripts/check/fuzz.sh check        only check that every target and the seed generator compile
-#   TARGETS         targets to run ("frame request batch file remote security"); the last three are slow to build
+#   TARGETS         targets to run ("frame request batch file remote mirror security"); the last four are slow to build
 #   CARGO           cargo command
 #   FUZZ_SANITIZER  address (default) or none
 # Needs a C++ compiler, and installs cargo-fuzz on first use. Exits with status 77 if either is unavailable.
@@ -20,10 +20,10 @@ command -v c++ >/dev/null || { echo "fuzz: skipped, there is no C++ compiler"; e
 if ! command -v cargo-fuzz >/dev/null && ! "$CARGO" install --locked --quiet --debug cargo-fuzz; then
   echo "fuzz: skipped, cargo-fuzz cannot be installed"; exit 77
 fi
-TARGETS=${TARGETS:-frame request batch file remote security}
+TARGETS=${TARGETS:-frame request batch file remote mirror security}
 # cargo-fuzz takes --features only once.
 FEATURES=
-[[ ! " $TARGETS " =~ \ (file|remote)\  ]] || FEATURES=files
+[[ ! " $TARGETS " =~ \ (file|remote|mirror)\  ]] || FEATURES=files
 [[ " $TARGETS " != *" security "* ]] || FEATURES+=${FEATURES:+,}security
 TRIPLE=$(rustc -vV | sed -n 's/^host: //p')
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/fuzz/target}

@@ -22,6 +22,7 @@ FILES = ROOT / "server" / "deploy" / "monitoring"
 BROKER, PORT = os.environ["BROKER"], int(os.environ["CLUSTER_PORT"])
 METRICS = [f"127.0.0.1:{PORT + 10 * node + 2}" for node in range(3)]
 PROMETHEUS = f"127.0.0.1:{PORT + 90}"
+SOURCE = f"127.0.0.1:{PORT + 80}"
 CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 # A group name is any text, and must not be able to break the exposition format.
 GROUP = 'slow "group"\\\n'
@@ -102,6 +103,23 @@ class Traffic:
         assert self.producer.flush(TIMEOUT_S) == 0
 
 
+def start_source(folder):
+    """Starts the single node that the cluster's mirror copies from."""
+    (folder / "mirrors").mkdir()
+    (folder / "mirrors" / "backup.properties").write_text(f"bootstrap.servers={SOURCE}\n")
+    flags = ["--listen", SOURCE, "--http", "off", "--memory", "256MiB", "--journal", "32MiB", "--log-level", "error"]
+    return subprocess.Popen([BROKER, *flags, "--data-dir", folder / "source"])
+
+
+def create_mirror():
+    """The metrics of mirrors exist only while the cluster has a mirror."""
+    assert b"corelog_mirror_" not in get(f"http://{METRICS[0]}/metrics"), "a node without a mirror has its metrics"
+    source = AdminClient({**CLIENT, "bootstrap.servers": SOURCE})
+    source.create_topics([NewTopic("archive", 1, 1)])["archive"].result()
+    patterns = ["--topics", "archive", "--groups", ".*"]
+    run(BROKER, "mirror", "create", "backup", *patterns, "-b", CLIENT["bootstrap.servers"], stdout=subprocess.DEVNULL)
+
+
 def start_prometheus(folder):
     scrape = {"job_name": "corelog", "static_configs": [{"targets": METRICS}]}
     config = {
@@ -126,6 +144,7 @@ def check_cluster(alert_metrics):
         'sum(kafka_topic_partitions{topic="orders"}) == 6',
         'count(kafka_topic_partition_current_offset{topic="orders"}) == 6',
         "kafka_consumergroup_lag_sum > 0",
+        'corelog_mirror_partitions{mirror="backup", state="mirroring"} == 1',
         # The certificate is valid for two days.
         'ALERTS{alertname="CorelogCertificateExpiring", alertstate="firing"}',
     ]
@@ -157,17 +176,20 @@ def main():
         cpus = sorted(os.sched_getaffinity(0))
         os.environ.update(
             CLUSTER_DIR=str(folder / "cluster"),
-            CLUSTER_FLAGS=f"--memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]} {tls}",
+            CLUSTER_FLAGS=f"--memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]} {tls} --mirror-dir {folder}/mirrors",
             CLUSTER_SET="metrics.partitions.enable=true;metrics.kafka.exporter.enable=true;"
             "group.initial.rebalance.delay.ms=0;offsets.topic.num.partitions=3;transaction.state.log.num.partitions=3",
         )
+        source = start_source(folder)
         prometheus = start_prometheus(folder)
         try:
             run(cluster, "start", 3)
+            create_mirror()
             check_cluster(alert_metrics)
         finally:
-            prometheus.kill()
-            prometheus.wait()
+            for process in prometheus, source:
+                process.kill()
+                process.wait()
             run(cluster, "wipe")
 
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks the files in server/deploy/monitoring with promtool, and against a real Prometheus that scrapes three nodes with
-# traffic and a lagging group. Unpacks Debian's prometheus package unless `prometheus` and `promtool` are on the PATH.
+# traffic, a lagging group and a mirror. Unpacks Debian's prometheus package unless `prometheus` and `promtool` are on
+# the PATH.
 #   BROKER        broker binary (the release build)
 #   CLUSTER_PORT  first of 100 ports (24700)
 set -euo pipefail

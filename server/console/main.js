@@ -13,6 +13,8 @@ import { ExplainPage } from './pages/explain.js';
 import { GroupPage } from './pages/group.js';
 import { GroupsPage } from './pages/groups.js';
 import { LoginPage } from './pages/login.js';
+import { MirrorPage } from './pages/mirror.js';
+import { MirrorsPage } from './pages/mirrors.js';
 import { NodePage } from './pages/node.js';
 import { NodesPage } from './pages/nodes.js';
 import { OverviewPage } from './pages/overview.js';
@@ -30,6 +32,8 @@ const ROUTES = [
   ['topics/:name/records', RecordsPage],
   ['groups', GroupsPage],
   ['groups/:name', GroupPage],
+  ['mirrors', MirrorsPage],
+  ['mirrors/:name', MirrorPage],
   ['clients', ClientsPage],
   ['acls', AclsPage],
   ['users', UsersPage],

@@ -202,6 +202,10 @@ pub struct Serve {
     /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]
     #[arg(long, value_name = "true|false", help_heading = "Tiered storage")]
     remote_verify: Option<bool>,
+    /// Existing directory with a file NAME.properties for each mirror (see corelog mirror): the bootstrap.servers of
+    /// the source cluster, and its TLS and SASL settings. Give every broker the same files. Changes need no restart
+    #[arg(long, value_name = "DIR", help_heading = "Mirroring")]
+    mirror_dir: Option<PathBuf>,
     /// Kernel interface for I/O. epoll is as durable as io_uring but slower. auto uses io_uring, and falls back to
     /// epoll with a warning where io_uring is blocked or the kernel is older than Linux 6.1 [default: auto]
     #[arg(long, value_name = "auto|uring|epoll", help_heading = "I/O")]
@@ -311,6 +315,8 @@ pub struct Settings {
     pub max_disk: Option<MaxDisk>,
     /// The object store of tiered storage; `None` if there is none.
     pub remote: Option<RemoteConfig>,
+    /// The directory with the addresses and credentials of the sources of mirrors (`--mirror-dir`).
+    pub mirror_dir: Option<PathBuf>,
     /// When batches are written directly to their log segment instead of first to the write-ahead journal.
     pub journal_bypass: BypassPolicy,
     /// Limit on small journal writes per second and directory (`--journal-iops`).
@@ -595,6 +601,7 @@ impl Serve {
                 ca: self.remote_ca,
                 verify: self.remote_verify,
             }),
+            mirror_dir: self.mirror_dir,
             journal_bypass: match self.journal_bypass.as_deref() {
                 None | Some("auto") => BypassPolicy::AUTO,
                 Some("off") => BypassPolicy::Off,
@@ -789,6 +796,7 @@ impl Serve {
             ("metrics-auth", &mut self.metrics_auth),
             ("audit-log", &mut self.audit_log),
             ("remote-ca", &mut self.remote_ca),
+            ("mirror-dir", &mut self.mirror_dir),
             ("ready-file", &mut self.ready_file),
         ] {
             fill(path, take(name).map(PathBuf::from));

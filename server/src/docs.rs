@@ -47,7 +47,8 @@ ignoring a setting could weaken security or start a separate cluster. With `--se
 const METRICS_INTRO: &str = "\
 Each node serves these metrics in the Prometheus text format at `/metrics` on the address given by `--http`.
 Values are summed over all cores unless they have a `core` label. Counters by API or error appear after their first
-event. Each histogram has the usual `_bucket`, `_sum` and `_count` series.
+event. Each histogram has the usual `_bucket`, `_sum` and `_count` series. The metrics `corelog_mirror_*` exist
+only while the cluster has a [mirror](monitoring.md#mirrors).
 ";
 
 fn table_row(cells: &[&str]) -> String {

@@ -19,6 +19,7 @@ pub mod cores;
 mod gateway;
 pub mod host;
 pub mod http;
+pub mod mirror_dir;
 pub mod remote_store;
 pub mod run_files;
 mod runtime;

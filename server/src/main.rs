@@ -17,6 +17,7 @@ use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{self, Host, checks, cpus, locks};
 use corelog::http;
 use corelog::http::server::HttpPort;
+use corelog::mirror_dir::MirrorDir;
 use corelog::remote_store::RemoteStore;
 use corelog::run_files::RunFiles;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
@@ -35,6 +36,7 @@ use engine::io::{Class, Io};
 use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
+use engine::mirror::NodeMirrors;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 
 #[global_allocator]
@@ -229,7 +231,9 @@ fn broker_config(
     let has_volatile_storage = checks::has_volatile_storage(host, settings);
     let http_memory = Arc::new(HttpMemory::new(memory_bytes));
     let cpus = if settings.pins_threads() { plan.all() } else { Vec::new() };
-    let shared = SharedState { log_levels, cpus, http_memory, ..SharedState::default() };
+    let sources = settings.mirror_dir.as_deref().filter(|_| settings.is_broker).map(MirrorDir::open).transpose()?;
+    let mirrors = Arc::new(NodeMirrors::new(sources));
+    let shared = SharedState { log_levels, cpus, http_memory, mirrors, ..SharedState::default() };
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 

@@ -13,16 +13,22 @@ use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeade
 use super::error::{check, retriable, within};
 use super::{Broker, Cluster};
 
-/// The client id sent in every request.
+/// The client id of loadgen.
 pub const CLIENT_ID: &str = "loadgen";
 /// Maximum response size in bytes.
 const MAX_FRAME: usize = 1 << 30;
+/// Maximum response size in bytes until the connection is authenticated.
+const MAX_HANDSHAKE_FRAME: usize = 64 << 10;
 /// Read buffer size in bytes when the size of the next frame is unknown.
 const READ_BYTES: usize = 64 << 10;
+/// Read buffer size in bytes in [`FrameReader::next_size`].
+const IDLE_READ_BYTES: usize = 2 << 10;
+/// The first bytes of a TLS alert record (RFC 8446, section 5.1).
+const TLS_ALERT: [u8; 2] = [21, 3];
 /// How long connecting may take, including TLS and SASL.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the highest version of an API that loadgen uses.
+/// Returns the highest version of an API that this client uses.
 fn max_version(key: ApiKey) -> i16 {
     match key {
         // Later versions only rearrange the fields.
@@ -41,7 +47,7 @@ fn max_version(key: ApiKey) -> i16 {
 pub struct Versions(BTreeMap<i16, (i16, i16)>);
 
 impl Versions {
-    /// Returns the highest version of the API that both the broker and loadgen support.
+    /// Returns the highest version of the API that both the broker and this client support.
     pub fn highest(&self, key: ApiKey) -> Result<i16> {
         let ours = *key.versions().start()..=max_version(key);
         let (min, max) =
@@ -49,7 +55,7 @@ impl Versions {
         let version = max.min(*ours.end());
         ensure!(
             version >= min.max(*ours.start()),
-            "no common version: the broker supports {} versions {min} to {max}, loadgen supports {ours:?}",
+            "no common version: the broker supports {} versions {min} to {max}, this client supports {ours:?}",
             key.name()
         );
         Ok(version)
@@ -60,25 +66,49 @@ impl Versions {
 pub struct FrameReader {
     stream: Stream,
     buffer: BytesMut,
+    max_frame: usize,
 }
 
 impl FrameReader {
     /// Reads the next frame. Not cancel-safe: dropping the future loses buffered data.
     pub async fn next(&mut self) -> Result<Bytes> {
         loop {
-            if let Some(frame) = next_frame(&mut self.buffer, MAX_FRAME)? {
+            if let Some(frame) = next_frame(&mut self.buffer, self.max_frame)? {
                 return Ok(frame);
             }
-            let known = declared_size(&self.buffer, MAX_FRAME)?.map_or(0, |size| size + PREFIX_BYTES);
+            let known = declared_size(&self.buffer, self.max_frame)?.map_or(0, |size| size + PREFIX_BYTES);
             let wanted = known.max(self.buffer.len() + PREFIX_BYTES);
             if self.buffer.capacity() < wanted || self.buffer.capacity() == self.buffer.len() {
                 self.buffer.reserve(wanted.max(READ_BYTES) - self.buffer.len());
             }
-            let (result, buffer) = self.stream.read(std::mem::take(&mut self.buffer)).await;
-            self.buffer = buffer;
-            if result.context("failed while reading from the broker")? == 0 {
-                return Err(retriable("the broker closed the connection"));
+            self.read().await?;
+        }
+    }
+
+    /// Waits for the next frame to begin, and returns its size in bytes. Meanwhile the reader holds almost no memory.
+    /// A caller with a memory budget reserves the size before it calls [`FrameReader::next`].
+    pub async fn next_size(&mut self) -> Result<usize> {
+        self.release_buffer();
+        loop {
+            if let Some(size) = declared_size(&self.buffer, self.max_frame)? {
+                return Ok(size);
             }
+            self.buffer.reserve(IDLE_READ_BYTES);
+            self.read().await?;
+        }
+    }
+
+    /// Stops sharing a buffer with the frames that have been returned, so that it is freed together with them.
+    pub fn release_buffer(&mut self) {
+        self.buffer = BytesMut::from(&self.buffer[..]);
+    }
+
+    async fn read(&mut self) -> Result<()> {
+        let (result, buffer) = self.stream.read(std::mem::take(&mut self.buffer)).await;
+        self.buffer = buffer;
+        match result.context("failed while reading from the broker")? {
+            0 => Err(retriable("the broker closed the connection")),
+            _ => Ok(()),
         }
     }
 }
@@ -106,21 +136,36 @@ pub struct Connection {
     pub timeout: Duration,
     /// The correlation id of the latest request.
     pub correlation_id: i32,
+    client_id: &'static str,
     io: Io,
 }
 
 impl Connection {
-    pub(crate) async fn open(io: &Io, broker: &Broker, cluster: &Cluster) -> Result<Connection> {
+    /// Connects and logs in, without retries. Uses the security settings and the timeout of `cluster`.
+    pub async fn open(io: &Io, broker: &Broker, cluster: &Cluster, client_id: &'static str) -> Result<Connection> {
         let open = async {
             let stream = io.connect(broker.address).await?;
             let stream = cluster.security.encrypt(stream, &broker.host).await.context("the TLS handshake failed")?;
-            let reader = FrameReader { stream: stream.clone(), buffer: BytesMut::with_capacity(READ_BYTES) };
-            let (versions, timeout) = (Versions::default(), cluster.timeout);
-            let mut connection = Connection { stream, reader, versions, timeout, correlation_id: 0, io: io.clone() };
-            connection.negotiate().await?;
+            let buffer = BytesMut::with_capacity(READ_BYTES);
+            let mut connection = Connection {
+                reader: FrameReader { stream: stream.clone(), buffer, max_frame: MAX_HANDSHAKE_FRAME },
+                stream,
+                versions: Versions::default(),
+                timeout: cluster.timeout,
+                correlation_id: 0,
+                client_id,
+                io: io.clone(),
+            };
+            let negotiated = connection.negotiate().await;
+            ensure!(
+                negotiated.is_ok() || !connection.reader.buffer.starts_with(&TLS_ALERT),
+                "the listener uses TLS; set security.protocol to SSL or SASL_SSL"
+            );
+            negotiated?;
             if let Some(credentials) = &cluster.security.credentials {
                 credentials.authenticate(io, &mut connection).await?;
             }
+            connection.reader.max_frame = MAX_FRAME;
             Ok(connection)
         };
         within(io, CONNECT_TIMEOUT.min(cluster.timeout), open).await
@@ -128,7 +173,7 @@ impl Connection {
 
     async fn negotiate(&mut self) -> Result<()> {
         let request = ApiVersionsRequest {
-            client_software_name: CLIENT_ID.into(),
+            client_software_name: self.client_id.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
@@ -152,7 +197,7 @@ impl Connection {
     /// Sends a request without waiting for its response.
     pub async fn send<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<()> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let chunks = request_frame(version, self.correlation_id, Some(CLIENT_ID), request)?;
+        let chunks = request_frame(version, self.correlation_id, Some(self.client_id), request)?;
         self.stream.write(chunks).await.context("failed while writing to the broker")
     }
 

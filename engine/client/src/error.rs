@@ -57,7 +57,7 @@ pub fn retriable(message: impl Into<String>) -> Error {
 }
 
 /// Runs `work`, and cancels it with a retriable error after `timeout`.
-pub(crate) async fn within<T>(io: &Io, timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub async fn within<T>(io: &Io, timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     let timed_out = async {
         io.sleep(timeout).await;
         Err(retriable(format!("no response within {} s", timeout.as_secs_f64())))

@@ -1,6 +1,6 @@
 //! A small Kafka client on the runtime's `Io`: connections, authentication, metadata, coordinators and retries.
 //!
-//! loadgen is built on this client, and the admin client shares its SCRAM steps. The client works with any Kafka
+//! loadgen and mirrors are built on this client, and the admin client shares its SCRAM steps. The client works with any Kafka
 //! broker, so it must not know Corelog's storage, metadata or private APIs.
 //!
 //! Start from [`Cluster`], which says how to reach the brokers. Each thread makes one [`Client`] from it, which opens
@@ -59,11 +59,12 @@ impl Broker {
         Broker::prefer_ipv4(name.rsplit_once(':').map_or(name, |(host, _)| host), addresses.collect())
     }
 
-    async fn resolve(io: &Io, host: &str, port: i32) -> Result<Broker> {
+    /// Resolves a host and a port without blocking the thread.
+    pub async fn resolve(io: &Io, host: &str, port: i32) -> Result<Broker> {
         let host = host.trim_matches(['[', ']']);
         let name = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let addresses = io.resolve(&name).await;
-        Broker::prefer_ipv4(host, addresses.with_context(|| format!("cannot resolve the advertised address {name}"))?)
+        Broker::prefer_ipv4(host, addresses.with_context(|| format!("cannot resolve the address {name}"))?)
     }
 
     fn prefer_ipv4(host: &str, addresses: Vec<SocketAddr>) -> Result<Broker> {
@@ -109,7 +110,7 @@ impl Client {
 
     /// Opens an authenticated connection, without retries.
     pub async fn connect(&self, broker: &Broker) -> Result<Connection> {
-        let opened = Box::pin(Connection::open(&self.io, broker, &self.cluster)).await;
+        let opened = Box::pin(Connection::open(&self.io, broker, &self.cluster, connection::CLIENT_ID)).await;
         opened.with_context(|| format!("cannot connect to {}", broker.address))
     }
 

@@ -67,8 +67,9 @@ impl Password {
         let nonce = format!("{:016x}{:016x}", io.random_u64(), io.random_u64());
         let login = Login::new(mechanism, &self.user, self.is_token, &nonce);
         let challenge = exchange(connection, login.first()).await?;
-        let (last, verifier) =
-            login.last(&challenge, &self.password).context("the broker's SCRAM challenge is invalid")?;
+        let password = self.password.clone();
+        let proof = io.spawn_blocking(move || login.last(&challenge, &password)).await?;
+        let (last, verifier) = proof.context("the broker's SCRAM challenge is invalid")?;
         ensure!(exchange(connection, last).await? == verifier, "the broker's SCRAM signature is wrong");
         Ok(())
     }
@@ -78,8 +79,11 @@ async fn choose_mechanism(connection: &mut Connection, name: &str) -> Result<()>
     let request = SaslHandshakeRequest { mechanism: name.into() };
     let (code, offered) =
         connection.call(&request, |response| Ok((response.error_code, response.mechanisms.join(", ")))).await?;
-    ensure!(code == 0 || !offered.is_empty(), "the listener does not use SASL; omit --user");
-    ensure!(code == 0, "the broker does not offer {name}; set --sasl-mechanism to one of {offered}");
+    ensure!(
+        code == 0 || !offered.is_empty(),
+        "the listener does not use SASL; change security.protocol, or omit --user if you gave it"
+    );
+    ensure!(code == 0, "the broker does not offer {name}; set the SASL mechanism to one of {offered:.200}");
     Ok(())
 }
 

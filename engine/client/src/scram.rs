@@ -10,6 +10,9 @@ use engine_runtime::scram::{MIN_ITERATIONS, ScramMechanism};
 /// The GS2 header of a client that sends no authorization id.
 const HEADER: &str = "n,,";
 
+/// The most iterations that a broker may ask for. Kafka allows 16,384.
+const MAX_ITERATIONS: u32 = 1 << 17;
+
 /// Derives the salted password. Takes milliseconds of CPU time.
 pub fn salted_password(mechanism: ScramMechanism, password: &str, salt: &[u8], iterations: NonZeroU32) -> Vec<u8> {
     let (algorithm, mut salted) = match mechanism {
@@ -49,7 +52,7 @@ impl Login {
         let iterations = attribute("i=")?
             .parse()
             .ok()
-            .filter(|rounds: &NonZeroU32| rounds.get() >= MIN_ITERATIONS.unsigned_abs())?;
+            .filter(|rounds: &NonZeroU32| (MIN_ITERATIONS.unsigned_abs()..=MAX_ITERATIONS).contains(&rounds.get()))?;
         let salted =
             salted_password(self.mechanism, password, &BASE64_STANDARD.decode(attribute("s=")?).ok()?, iterations);
         let signed = format!("c={},r={nonce}", BASE64_STANDARD.encode(HEADER));

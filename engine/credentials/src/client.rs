@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use engine_client::sasl;
 use engine_runtime::scram::ScramMechanism;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::SingleCertAndKey;
@@ -31,6 +32,17 @@ pub enum Sasl {
     OAuth(Box<TokenSource>),
 }
 
+impl From<Sasl> for sasl::Credentials {
+    fn from(sasl: Sasl) -> sasl::Credentials {
+        match sasl {
+            Sasl::Password(Password { scram, user, password, is_token }) => {
+                sasl::Credentials::Password(sasl::Password { scram, user, password, is_token })
+            }
+            Sasl::OAuth(source) => sasl::Credentials::OAuth(Arc::new(move || source.first_message())),
+        }
+    }
+}
+
 /// A login with SASL PLAIN or SCRAM.
 pub struct Password {
     /// `None` selects PLAIN.
@@ -54,7 +66,11 @@ impl Credentials {
             .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))
     }
 
-    fn from_configs(configs: &Configs) -> Result<Credentials, String> {
+    /// Takes the settings of a Kafka client, and reads the stores that they name. Other settings are ignored.
+    ///
+    /// # Errors
+    /// If a store cannot be read, or a setting is missing or invalid. The message has no secret.
+    pub fn from_configs(configs: &Configs) -> Result<Credentials, String> {
         let protocol = StoreConfigs::text(&configs, "security.protocol").unwrap_or("PLAINTEXT").to_ascii_uppercase();
         if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&protocol.as_str()) {
             return Err("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned());

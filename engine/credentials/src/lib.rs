@@ -1,9 +1,9 @@
 //! Reads the files that hold credentials, in the formats of Kafka and Java, and finds the cluster that a tool connects
 //! to.
 //!
-//! The broker uses [`stores`], [`trust`], [`jaas`] and [`properties`] for its listeners. `corelog` and `loadgen` start
-//! from [`target::ClusterFlags`], so that both understand the same flags, variables and [`contexts`]. All file I/O in
-//! this crate blocks, so a core must call it on a separate thread.
+//! The broker uses [`stores`], [`trust`], [`jaas`] and [`properties`] for its listeners, and [`client`] for the
+//! sources of mirrors. `corelog` and `loadgen` start from [`target::ClusterFlags`], so that both understand the same
+//! flags, variables and [`contexts`]. All file I/O in this crate blocks, so a core must call it on a separate thread.
 
 pub mod client;
 pub mod contexts;

@@ -113,6 +113,7 @@ apis! {
     CorelogNodeStats => CorelogNodeStatsRequest;
     CorelogDiagnostics => CorelogDiagnosticsRequest;
     CorelogSummary => CorelogSummaryRequest;
+    CorelogMirrors => CorelogMirrorsRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

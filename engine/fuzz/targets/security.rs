@@ -5,11 +5,11 @@
 use std::sync::LazyLock;
 
 use corelog_broker::security::jaas::{JaasSources, LoginModule};
-use corelog_broker::security::principal::{MappingRules};
+use corelog_broker::security::principal::MappingRules;
 use corelog_broker::security::sasl::{Exchange, Sasl, SaslContext, SaslStep};
-use corelog_broker::security::scope::{Scope};
+use corelog_broker::security::scope::Scope;
 use corelog_broker::security::stores::{Store, Stores};
-use corelog_broker::security::tls::{CertificateInfo};
+use corelog_broker::security::tls::CertificateInfo;
 use engine::metadata::image::MetadataImage;
 use libfuzzer_sys::fuzz_target;
 

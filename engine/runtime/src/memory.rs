@@ -104,11 +104,13 @@ pub enum Class {
     /// The partitions that a connection remembers between requests: those of a Fetch without a session, and those in
     /// which its transaction has been verified.
     ConnectionCaches,
+    /// The state of mirrors, and the responses of their sources.
+    Mirror,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 27] = [
+    pub const ALL: [Class; 28] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -136,6 +138,7 @@ impl Class {
         Class::Http,
         Class::DecodedRequests,
         Class::ConnectionCaches,
+        Class::Mirror,
     ];
 
     fn index(self) -> usize {
@@ -151,7 +154,7 @@ impl Class {
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
         use Class::*;
-        matches!(self, ZeroCopy | Remote | Lag | Http | DecodedRequests | ConnectionCaches)
+        matches!(self, ZeroCopy | Remote | Lag | Http | DecodedRequests | ConnectionCaches | Mirror)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -215,8 +218,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::DiskReads => 0,
         // Borrows up to seven shares from the tail cache; see `remote::memory`.
         Class::Remote => 0,
-        // Borrows from the tail cache. The HTTP server enforces its own limit.
-        Class::Http => 0,
+        // These borrow from the tail cache, and enforce their own limits.
+        Class::Http | Class::Mirror => 0,
         // Borrows from the tail cache. A request that finds nothing to borrow waits for memory of another class.
         Class::DecodedRequests => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.

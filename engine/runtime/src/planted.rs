@@ -353,9 +353,8 @@ pub enum Bug {
     /// Deliberate bug: an incremental checkpoint omits a change to a producer's state if an earlier incremental
     /// checkpoint already included that producer.
     CheckpointLeavesOutProducer,
-    /// Deliberate bug: startup fails if a block is unreadable in just one of a checkpoint's two identical files
-    /// (mirrors).
-    MirrorFaultEndsStart,
+    /// Deliberate bug: startup fails if a block is unreadable in just one of a checkpoint's two copies.
+    CopyFaultEndsStart,
     /// Deliberate bug: when a subscription ends, its watchers stay with their partitions.
     WaiterOutlivesFetch,
     /// Deliberate bug: a subscription misses a new high watermark.
@@ -697,6 +696,40 @@ pub enum Bug {
     ShareStartOnlyInMemory,
     /// Deliberate bug: a record is archived although the write of its dead letter has failed.
     ArchivesAfterFailedDeadLetter,
+    /// Deliberate bug: a mirror appends without checking the log end again after a wait (M3).
+    MirrorAppendsAfterStaleCheck,
+    /// Deliberate bug: a mirror takes an empty response for a gap up to the high watermark (M4).
+    MirrorFillsEmptyResponse,
+    /// Deliberate bug: a local transaction marker takes an offset in a mirrored partition (M5).
+    MirrorWritesLocalMarker,
+    /// Deliberate bug: a mirror sets the log start offset to the offset at which it resumes (M6).
+    MirrorStartsAtResumeOffset,
+    /// Deliberate bug: a mirror follows a new log start offset only as far as its log is committed then (M6).
+    MirrorStartNotRetried,
+    /// Deliberate bug: a mirror skips deleted offsets without a reset marker (M7).
+    MirrorSkipKeepsTransactions,
+    /// Deliberate bug: a mirror continues after a change of leader without comparing the logs (M10).
+    MirrorSkipsDivergenceCheck,
+    /// Deliberate bug: a mirror continues with a recreated topic (M11).
+    MirrorMatchesTopicByName,
+    /// Deliberate bug: a mirror continues although it may have missed a tombstone or a marker (M12).
+    MirrorIgnoresCompaction,
+    /// Deliberate bug: group offsets wait for the high watermark instead of the last stable offset (M14).
+    MirrorOffsetsAtHighWatermark,
+    /// Deliberate bug: a mirrored offset replaces a newer or a local one (M15).
+    MirrorOverwritesCommit,
+    /// Deliberate bug: a reset marker makes a partition forget no producer (M17).
+    MirrorSealsWithoutReset,
+    /// Deliberate bug: a reset marker also drops the producer state that checkpoints store (M17).
+    MirrorResetDropsDrainedState,
+    /// Deliberate bug: a sealed partition is writable before its markers are committed (M18).
+    MirrorWritableBeforeCommit,
+    /// Deliberate bug: a promotion waits only for the high watermarks that it has seen first (M19).
+    MirrorPromotesOnOldWatermark,
+    /// Deliberate bug: a topic is attached although it has records beyond the other side's cut (M21).
+    MirrorAttachesBeyondCut,
+    /// Deliberate bug: a consumer's leader epoch of the source is looked up in the local log (M23).
+    MirrorLooksUpSourceEpoch,
     /// Deliberate bug: an initial voter forms a cluster without asking the other bootstrap servers (F10).
     BootstrapWithoutWitnesses,
     /// Deliberate bug: a consumer gets evicted records only if it fetches again before the loaded block expires (TS19).
@@ -920,7 +953,7 @@ impl Bug {
         Bug::PruneBeforeSnapshotIsWhole,
         Bug::SnapshotLeavesOutPending,
         Bug::CheckpointLeavesOutProducer,
-        Bug::MirrorFaultEndsStart,
+        Bug::CopyFaultEndsStart,
         Bug::EvictionStopsAtPinned,
         Bug::RemovedTopicKeepsTail,
         Bug::LongWorkNeverYields,

@@ -15,7 +15,7 @@ use std::fmt;
 
 /// The *format number*, which data directories, journals, checkpoints, metadata logs, inter-node frames, manifests and
 /// backups carry. A build refuses all of them if they have another number. Raise it with every change in place.
-pub const FORMAT: u16 = 11;
+pub const FORMAT: u16 = 12;
 
 /// The error for an intact file whose format number is not [`FORMAT`]. Such a file must not be repaired or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

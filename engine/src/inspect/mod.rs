@@ -138,14 +138,14 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     let Some(directory) = directory else {
         return Err(invalid("no metadata log found; specify all of the broker's data directories"));
     };
-    let (batches, corrupt_mirrors) = MetadataLog::inspect(io, &directory).await.map_err(invalid)?;
+    let (batches, corrupt_copies) = MetadataLog::inspect(io, &directory).await.map_err(invalid)?;
     let mut image = MetadataImage::default();
     for (_, records) in crate::quorum::committed_records(batches)? {
         for record in MetadataRecord::decode_all(records).map_err(invalid)? {
             image.apply(&record).map_err(invalid)?;
         }
     }
-    Ok((image, corrupt_mirrors.into_iter().map(|name| directory.join(name)).collect()))
+    Ok((image, corrupt_copies.into_iter().map(|name| directory.join(name)).collect()))
 }
 
 /// Lists the journals (per-core write-ahead logs) of the broker with `data_dirs`. Each journal is a numbered directory,

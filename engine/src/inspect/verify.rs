@@ -41,11 +41,11 @@ pub async fn verify(
         found += 1;
         emit(line);
     };
-    let (image, corrupt_mirrors) = image(io, data_dirs).await?;
-    for path in corrupt_mirrors {
+    let (image, corrupt_copies) = image(io, data_dirs).await?;
+    for path in corrupt_copies {
         report(file_finding(
             &path,
-            "this copy of the metadata log is corrupt; the next startup rebuilds it from its mirror",
+            "this copy of the metadata log is corrupt; the next startup rebuilds it from the other copy",
         ));
     }
     // A broker that is not a quorum voter stores no metadata. Its partitions are identified by their directories, and
@@ -124,7 +124,7 @@ async fn verify_startup(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, r
     let mut scans = Vec::new();
     for (root, number) in journals(io, data_dirs).await? {
         let dir = root.join(number.to_string());
-        for path in checkpoint::corrupt_mirrors(io, &dir).await? {
+        for path in checkpoint::corrupt_copies(io, &dir).await? {
             report(file_finding(
                 &path,
                 "this copy of the checkpoint is corrupt; the next startup rebuilds it from the other copy",

@@ -355,7 +355,7 @@ impl Core {
 
     /// Sends an inter-broker request to the shard that leads a partition, on this or another broker. The receiver
     /// yields `None` if no leader was reached or the reply was lost.
-    pub(super) fn send_to_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+    pub(crate) fn send_to_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         match self.config().cluster {
             Some(_) => self.shard().send_to_leader(id, request),
             None => self.request(self.shard_of(id), request),
@@ -393,7 +393,7 @@ impl Core {
         }
     }
 
-    pub(super) fn shard(&self) -> Rc<Shard> {
+    pub(crate) fn shard(&self) -> Rc<Shard> {
         self.0.shard.borrow().clone().expect("this core must have a shard")
     }
 

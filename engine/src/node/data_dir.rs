@@ -92,8 +92,8 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
 /// of `journal`, a journal in that directory. A node with a separate journal directory keeps one in `@journal` itself.
 pub(super) async fn metadata_reserve(io: &Io, data_dir: &Path, journal: Option<usize>) -> StartupReserve {
     let dir = journal.map_or_else(|| journals_dir(data_dir), |number| journal_dir(data_dir, number));
-    let mirror_bytes = MetadataLog::max_mirror_bytes(io, &data_dir.join(METADATA_DIRECTORY)).await;
-    StartupReserve::new(io, &dir, CHECKPOINT_RESERVE_BYTES + mirror_bytes)
+    let copy_bytes = MetadataLog::max_copy_bytes(io, &data_dir.join(METADATA_DIRECTORY)).await;
+    StartupReserve::new(io, &dir, CHECKPOINT_RESERVE_BYTES + copy_bytes)
 }
 
 /// Ensures that startup has enough free disk space to repair the metadata log. If the disk is too full, releases the

@@ -263,7 +263,7 @@ impl Core {
             assert_eq!(self.shard_of_state(state), io.core(), "{} was recovered on the wrong shard", log.name);
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, topic_config) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.resolve(&topic.configs))));
-            shard.add_partition(topic, &topic_config, log, assignment);
+            shard.add_partition(&start.image, topic, &topic_config, log, assignment);
             let mut pieces = recovered.steps;
             if planted!(TakenOverWithoutCopy) {
                 pieces.clear();
@@ -271,7 +271,9 @@ impl Core {
             found.push((id, pieces));
         }
         // Replay only after all logs are restored: producer state in the journal is newer than that in any checkpoint.
+        let replayed = Vec::from_iter(found.iter().filter(|(_, steps)| !steps.is_empty()).map(|(id, _)| *id));
         shard.adopter.adopt(found).await?;
+        shard.lead_replayed_logs(&replayed);
         let is_lost = |id: PartitionId| start.has_unknown_loss || start.locations.recreated.contains(&id);
         shard.create_missing_partitions(&start.image, |id| is_lost(id) && !config.accept_loss);
         shard.update_partition_memory(&start.image);

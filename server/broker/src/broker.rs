@@ -95,6 +95,8 @@ pub struct SharedState {
     pub traffic_history: SharedTable<TrafficHistory>,
     /// The lag of the node's groups over the last hour. Empty in a simulation.
     pub lag_history: SharedTable<LagHistory>,
+    /// The sources of mirrors, their rate limiters and their status.
+    pub mirrors: Arc<engine::mirror::NodeMirrors>,
     /// The memory budget of the HTTP server.
     pub http_memory: Arc<HttpMemory>,
     /// The identity of this process in inter-node frames. Set before clients can connect, except on a single node.
@@ -143,6 +145,8 @@ pub struct Broker {
     pub producer_ids: RefCell<Range<i64>>,
     /// Serves the requests of `corelog remote`.
     pub remote_admin: RemoteAdmin,
+    /// This core's part in mirroring.
+    pub mirroring: Rc<engine::mirror::Mirroring>,
     /// Broker configs that request handlers need often and that cannot change without a restart.
     pub limits: FixedLimits,
     /// The ACL authorizer; `None` if authorization is disabled.
@@ -240,6 +244,7 @@ impl Broker {
             audit: config.security.audit.fork(),
             preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),
             remote_admin: RemoteAdmin::new(&core),
+            mirroring: engine::mirror::Mirroring::new(core.clone(), config.shared.mirrors.clone()),
             core,
             config,
             share_sessions,

@@ -4,6 +4,7 @@
 //! `server/docs/metrics.md` is generated from this output.
 
 mod groups;
+mod mirrors;
 mod process;
 mod resources;
 mod topics;
@@ -19,6 +20,7 @@ use engine::io::{Instant, linux};
 use engine::memory::Class;
 use engine::metadata::configs::broker_configs::Settings;
 use engine::metadata::image::MetadataImage;
+use engine::mirror::MirrorMetrics;
 use engine::protocol::ErrorCode;
 use engine::stats::limits::{Limit, LimitSummary};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask};
@@ -60,6 +62,7 @@ struct Node {
     image: Arc<MetadataImage>,
     options: MetricsOptions,
     topics: topics::TopicSnapshot,
+    mirrors: Vec<MirrorMetrics>,
 }
 
 /// Returns the page `/metrics`. This takes long on a large node, so it must not run on a core.
@@ -83,6 +86,7 @@ pub fn page(config: &BrokerConfig, process: &ProcFiles) -> String {
         options: MetricsOptions::new(&image.broker_values(settings)),
         image,
         topics,
+        mirrors: shared.mirrors.metrics(),
     };
     render(&config.shared.core_stats(), &node, &process.stats())
 }
@@ -98,6 +102,7 @@ fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessStats) -> Stri
     text.limits();
     text.zero_copy();
     text.remote();
+    mirrors::render(&mut text, &node.mirrors);
     groups::render(&mut text, node);
     text.node(node);
     resources::render(&mut text, node);
@@ -168,6 +173,7 @@ fn example_node(core: &CoreStats) -> Node {
         image: Arc::new(image),
         options,
         topics: topics::TopicSnapshot::new(&table, now),
+        mirrors: vec![mirrors::example()],
     }
 }
 
@@ -677,6 +683,7 @@ fn class_name(class: Class) -> &'static str {
         Class::DiskReads => "disk_reads",
         Class::ZeroCopy => "zero_copy",
         Class::Remote => "remote",
+        Class::Mirror => "mirror",
         Class::Lag => "lag",
         Class::ConnectionCaches => "connection_caches",
         Class::Http => "http",

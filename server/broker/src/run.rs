@@ -178,6 +178,7 @@ async fn serve_until_stopped(
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
     if config.node.is_broker() {
+        broker.io().spawn(Class::Replication, engine::mirror::run(broker.mirroring.clone()));
         let (monitor, broker) = (LagMonitor::new(broker.core.clone()), broker.clone());
         broker.io().clone().spawn(Class::Background, monitor.run(move || broker.is_stopping()));
     }

@@ -18,6 +18,7 @@ const SECTIONS = [
   ['nodes', 'Nodes'],
   ['topics', 'Topics'],
   ['groups', 'Groups'],
+  ['mirrors', 'Mirrors'],
   ['clients', 'Clients'],
   ['acls', 'ACLs'],
   ['users', 'Users'],

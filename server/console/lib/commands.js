@@ -89,6 +89,17 @@ export const seek = (group, { to, topic, partitions }) =>
 
 export const deleteGroup = (name) => line('group delete', [name]);
 
+export const createMirror = () => line('mirror create', ['NAME'], { topics: '.*', groups: '.*' });
+export const mirrorStatus = (name) => line('mirror status', [name]);
+export const pauseMirror = (name) => line('mirror alter', [name], { pause: true });
+export const resumeMirror = (name) => line('mirror alter', [name], { resume: true });
+export const verifyMirror = (name) => line('mirror verify', [name]);
+export const promoteMirror = (name) => line('mirror promote', [name]);
+export const cancelPromotion = (name) => line('mirror promote', [name], { cancel: true });
+export const failOverMirror = (name, topic) => line('mirror failover', [name], { topics: topic && escapeRegex(topic) });
+export const resyncMirror = (name, topic) => line('mirror resync', [name], { topics: escapeRegex(topic) });
+export const deleteMirror = (name) => line('mirror delete', [name]);
+
 /** `verb` is `set` or `delete`. Returns null if the command has no flags for the ACL. */
 export function acl(verb, { principal, resource_type, name, pattern, permission, host }, operations) {
   if (!ACL_RESOURCE_FLAGS.includes(resource_type) || !principal.startsWith('User:')) return null;

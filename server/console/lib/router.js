@@ -41,5 +41,6 @@ export const links = {
   topic: (name) => path`#/topics/${name}`,
   records: (name, query) => path`#/topics/${name}/records` + queryString(query),
   group: (name) => path`#/groups/${name}`,
+  mirror: (name) => path`#/mirrors/${name}`,
   explain: (kind, name) => (kind ? path`#/explain/${kind}/${name}` : '#/explain'),
 };

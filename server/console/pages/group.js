@@ -131,7 +131,7 @@ export function GroupPage({ name }) {
     <//>
     ${problems && html`
       <${Verdict} tone="warning" summary=${problems.findings[0].summary} href=${links.explain('group', name)} />`}
-    <${Warnings} warnings=${group?.error ? [group.error] : []} />
+    <${Warnings} warnings=${[group?.not_ready_reason, group?.error].filter(Boolean)} />
     <${Loaded} resource=${resource}>${() => html`<${Totals} group=${group} />`}<//>
     ${!isRefused && html`
       <${LagCharts} group=${group} history=${history} />

@@ -2,6 +2,7 @@ import { ActionButton } from '../components/dialog.js';
 import { Checkbox } from '../components/form.js';
 import { GroupState, Lag, PartitionState, TopicState } from '../components/health.js';
 import { BarWithValue, Card, PageHeader, Stat, Stats } from '../components/layout.js';
+import { CopyNotice } from '../components/mirrors.js';
 import { OperationsCard } from '../components/operations.js';
 import { Loaded } from '../components/states.js';
 import { column, numberColumn, ResourceTable, Table, textColumn } from '../components/table.js';
@@ -133,6 +134,7 @@ export function TopicPage({ name, cluster }) {
           <${ActionButton} kind="danger" dialog=${DeleteTopicDialog} props=${{ topic }}>Delete<//>`}`}
     <//>
     <${TopicTabs} name=${name} current="Details" />
+    ${topic && html`<${CopyNotice} cluster=${cluster} topic=${name} />`}
     <${Loaded} resource=${resource}>${() => html`<${Totals} topic=${topic} />`}<//>
     ${!isRefused && html`
       <${OperationsCard} cluster=${cluster} filter=${isOwn} />

@@ -250,3 +250,78 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{instance="bad"}', value: 1}
+
+  - name: CorelogMirrorStopped
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_partitions{job="corelog",instance="a",mirror="bad",state="stopped"}', values: '1x9'}
+      - {series: 'corelog_mirror_partitions{job="corelog",instance="a",mirror="good",state="stopped"}', values: '0x9'}
+      - {series: 'corelog_mirror_partitions{job="corelog",instance="a",mirror="good",state="mirroring"}', values: '6x9'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorStopped", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorSourceSilent
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="bad"}', values: '61x3 stale'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="b",mirror="bad"}', values: '_x4 61x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="b",mirror="bad"}', values: '_x4 0x9'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="good"}', values: '59x9'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="paused"}', values: '61x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="paused"}', values: '1x9'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorSourceSilent", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorLagging
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="a",mirror="bad"}', values: '301x3 stale'}
+      - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="b",mirror="bad"}', values: '_x4 301x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="b",mirror="bad"}', values: '_x4 0x9'}
+      - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="a",mirror="good"}', values: '299x9'}
+      - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="a",mirror="paused"}', values: '301x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="paused"}', values: '1x9'}
+      - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="a",mirror="silent"}', values: '301x9'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="silent"}', values: '301x9'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorLagging", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorGroupOffsetsOld
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_group_offsets_age_seconds{job="corelog",instance="a",mirror="bad"}', values: '601x3 stale'}
+      - {series: 'corelog_mirror_group_offsets_age_seconds{job="corelog",instance="b",mirror="bad"}', values: '_x4 601x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="b",mirror="bad"}', values: '_x4 0x9'}
+      - {series: 'corelog_mirror_group_offsets_age_seconds{job="corelog",instance="a",mirror="good"}', values: '599x9'}
+      - {series: 'corelog_mirror_group_offsets_age_seconds{job="corelog",instance="a",mirror="paused"}', values: '601x9'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="paused"}', values: '1x9'}
+      - {series: 'corelog_mirror_group_offsets_age_seconds{job="corelog",instance="a",mirror="silent"}', values: '601x9'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="silent"}', values: '601x9'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorGroupOffsetsOld", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorSkippedOffsets
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_skipped_offsets{job="corelog",instance="a",mirror="bad"}', values: '0x69 40x9'}
+      - {series: 'corelog_mirror_skipped_offsets{job="corelog",instance="a",mirror="earlier"}', values: '0 40x79'}
+      - {series: 'corelog_mirror_skipped_offsets{job="corelog",instance="a",mirror="resynced"}', values: '40x69 0x9'}
+      - {series: 'corelog_mirror_skipped_offsets{job="corelog",instance="a",mirror="moved"}', values: '40x69 stale'}
+      - {series: 'corelog_mirror_skipped_offsets{job="corelog",instance="b",mirror="moved"}', values: '_x70 40x9'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorSkippedOffsets", alertstate="firing"})
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}

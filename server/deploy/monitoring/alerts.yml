@@ -202,3 +202,63 @@ groups:
           summary: >-
             The limit {{ $labels.limit }} on {{ $labels.instance }} rejects, delays or evicts clients.
           runbook: runbook.md#coreloglimitreached
+
+      # One broker exports the status of a mirror. These rules drop `instance`, because that broker can change.
+      - alert: CorelogMirrorStopped
+        expr: max by (job, mirror) (corelog_mirror_partitions{state="stopped"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Mirror {{ $labels.mirror }} has stopped copying {{ $value }} partitions.
+          runbook: runbook.md#corelogmirrorstopped
+
+      - alert: CorelogMirrorSourceSilent
+        expr: >-
+          max by (job, mirror) (corelog_mirror_source_silent_seconds) > 60
+          unless on (job, mirror) corelog_mirror_paused == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The source of mirror {{ $labels.mirror }} has not responded for {{ $value | humanizeDuration }}.
+          runbook: runbook.md#corelogmirrorsourcesilent
+
+      - alert: CorelogMirrorLagging
+        expr: >-
+          max by (job, mirror) (corelog_mirror_lag_seconds) > 300
+          unless on (job, mirror) corelog_mirror_paused == 1
+          unless on (job, mirror) corelog_mirror_source_silent_seconds > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source.
+          runbook: runbook.md#corelogmirrorlagging
+
+      - alert: CorelogMirrorGroupOffsetsOld
+        expr: >-
+          max by (job, mirror) (corelog_mirror_group_offsets_age_seconds) > 600
+          unless on (job, mirror) corelog_mirror_paused == 1
+          unless on (job, mirror) corelog_mirror_source_silent_seconds > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The group offsets that mirror {{ $labels.mirror }} has copied are {{ $value | humanizeDuration }} old.
+          runbook: runbook.md#corelogmirrorgroupoffsetsold
+
+      - alert: CorelogMirrorSkippedOffsets
+        expr: >-
+          max by (job, mirror) (corelog_mirror_skipped_offsets)
+          - min by (job, mirror) (min_over_time(corelog_mirror_skipped_offsets[1h])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The source of mirror {{ $labels.mirror }} has deleted {{ $value }} offsets before they were copied.
+          runbook: runbook.md#corelogmirrorskippedoffsets

@@ -116,6 +116,11 @@ impl AdminClient {
         AdminClient { timeout: timeout.min(self.timeout), ..self.clone() }
     }
 
+    /// Returns a client with the same connections, whose timeout is longer by `extra`.
+    pub(super) fn with_extra_time(&self, extra: Duration) -> AdminClient {
+        AdminClient { timeout: self.timeout + extra, ..self.clone() }
+    }
+
     /// Returns a client with the same connections that does not wait for memory.
     pub(super) fn without_memory_wait(&self) -> AdminClient {
         AdminClient { memory_wait: Duration::ZERO, ..self.clone() }
@@ -298,6 +303,9 @@ impl AdminClient {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
+            if api == ApiKey::CorelogMirrors && is_final_for_mirrors(effect, &error) {
+                return Err(error);
+            }
             is_outcome_unknown |= is_sent && effect != Effect::Read && leaves_outcome_unknown(&error);
             let is_safe = effect != Effect::Change || !is_outcome_unknown;
             if is_safe && self.may_succeed_later(target, &error) && backoff.wait() {
@@ -461,6 +469,12 @@ impl AdminClient {
     fn pool(&self) -> MutexGuard<'_, Pool> {
         self.connections.state.lock().expect("the pool's lock is not poisoned")
     }
+}
+
+/// Returns true if a mirror's source has failed, or if the status must be read from another broker. Kafka's codes for
+/// both are transient, but sending the request to the same broker again would not help.
+fn is_final_for_mirrors(effect: Effect, error: &AdminError) -> bool {
+    error.is_source_failure() || effect == Effect::Read && error.code == Some(ErrorCode::NotController)
 }
 
 /// Returns true if the broker rejected the request before starting it, and will accept it later.

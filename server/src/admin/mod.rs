@@ -21,6 +21,7 @@ pub(crate) mod json_path;
 pub(crate) mod log_dirs;
 pub(crate) mod member;
 pub(crate) mod metadata;
+mod mirrors;
 pub(crate) mod node_stats;
 pub(crate) mod offsets;
 mod operations;

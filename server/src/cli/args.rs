@@ -26,7 +26,7 @@ pub struct ClientArgs {
     pub(super) json: bool,
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let is_valid = |timeout: &Duration| (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(timeout);
     Some(values::duration(text)?).filter(is_valid).ok_or("expected a duration from 1ms to 1d".to_owned())
 }

@@ -83,7 +83,7 @@ fn join_words(words: impl Iterator<Item = String>) -> Vec<String> {
     joined
 }
 
-/// Makes every argument whose value is called TOPIC, GROUP or CONTEXT offer the existing names.
+/// Makes every argument whose value is called TOPIC, GROUP, MIRROR or CONTEXT offer the existing names.
 fn with_names(command: Command) -> Command {
     let add = |arg: Arg| {
         let names: fn() -> Option<Vec<String>> =
@@ -92,6 +92,7 @@ fn with_names(command: Command) -> Command {
                     || query(|admin| Ok(admin.topics()?.into_iter().map(|topic| topic.name).collect()))
                 }
                 Some("GROUP") => || query(AdminClient::group_names),
+                Some("MIRROR") => || query(|admin| Ok(admin.mirrors()?.into_iter().map(|it| it.name).collect())),
                 Some("CONTEXT") => || Some(Contexts::read().ok()?.contexts.into_keys().collect()),
                 _ => return arg,
             };

@@ -267,6 +267,14 @@ mod tests {
             Command::AbortProducer(id(), 9),
             Command::FindHanging(name()),
             Command::RemoteStatus,
+            Command::MirrorStatus(name()),
+            Command::ResumeMirror(name()),
+            Command::Promote(name(), None),
+            Command::Promote(name(), Some(name())),
+            Command::CancelPromotion(name()),
+            Command::FailOver(name(), name()),
+            Command::Resync(name(), name()),
+            Command::UnsetReadOnly(name()),
         ];
         subjects.into_iter().map(Command::Explain).chain(others).collect()
     }

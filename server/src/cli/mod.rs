@@ -20,6 +20,7 @@ mod interrupt;
 mod keyboard;
 pub mod log;
 mod measure;
+mod mirror;
 pub mod node;
 pub mod operations;
 mod outcome;
@@ -62,7 +63,7 @@ Usage: corelog [serve] [FLAGS]   run a broker, by default on 127.0.0.1:9092
 Commands:
   Data         topic, group, txn, apply
   Diagnosis    explain, top, client, bundle, log
-  Cluster      cluster, node, remote, metadata
+  Cluster      cluster, node, mirror, remote, metadata
   Security     cert, user, acl, quota
   This host    doctor, tune, context, completions, man
 
@@ -176,6 +177,8 @@ pub enum Command {
     Top(top::TopArgs),
     /// List the connections of clients
     Client(Family<client::ClientCommand>),
+    /// Copy topics and group offsets from another Kafka or Corelog cluster, for migration and disaster recovery
+    Mirror(Family<mirror::MirrorCommand>),
     /// Inspect tiered storage, and restore a cluster from its remote store
     #[command(subcommand)]
     Remote(RemoteCommand),
@@ -259,6 +262,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Txn(family) => txn::run(family),
         Command::Top(args) => top::run(args),
         Command::Client(family) => client::run(family),
+        Command::Mirror(family) => mirror::run(family),
         Command::Remote(command) => remote::run(command),
         Command::Metadata(command) => done(cluster::metadata(command)),
         Command::Cert(args) => done(cert::generate(&args)),

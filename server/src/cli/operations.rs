@@ -245,8 +245,10 @@ fn outcome(it: &OperationStatus) -> Outcome {
 }
 
 /// Shows progress on stderr: as a bar in a terminal, and otherwise as occasional lines.
-struct Progress {
+pub(super) struct Progress {
     bar: ProgressBar,
+    /// Says what Ctrl-C does. It is printed once, before the first progress.
+    hint: String,
     /// Until this time nothing is shown, so that a quick operation prints only its result.
     quiet_until: Option<Instant>,
     delay: Duration,
@@ -258,10 +260,15 @@ impl Progress {
     const STEPS: u64 = 1000;
 
     fn new() -> Progress {
+        Progress::with_hint(DETACH_HINT.to_owned())
+    }
+
+    pub(super) fn with_hint(hint: String) -> Progress {
         let style = ProgressStyle::with_template("[{bar:20}] {wide_msg}").expect("the template is valid");
         let bar = ProgressBar::new(Progress::STEPS).with_style(style.progress_chars("=> "));
         Progress {
             bar,
+            hint,
             quiet_until: Some(now() + MAX_POLL_DELAY),
             delay: FIRST_POLL_DELAY,
             last_line: None,
@@ -270,9 +277,9 @@ impl Progress {
     }
 
     /// Shows the progress, and a `reason` for waiting if it is new. Then sleeps until the next poll.
-    fn show_and_wait(&mut self, amounts: (u64, u64), text: &str, reason: Option<&String>) {
+    pub(super) fn show_and_wait(&mut self, amounts: (u64, u64), text: &str, reason: Option<&String>) {
         if self.quiet_until.take_if(|time| now() >= *time).is_some() {
-            note(DETACH_HINT);
+            note(&self.hint);
         }
         if self.quiet_until.is_none() {
             self.show(amounts, text, reason);

@@ -72,7 +72,7 @@ impl Serve {
     pub(super) fn apply_quorum_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         if file.get("zookeeper.metadata.migration.enable").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Err("zookeeper.metadata.migration.enable is set, but Corelog cannot join a ZooKeeper cluster. To \
-                        form a separate cluster, remove the setting, and copy the data with MirrorMaker 2."
+                        form a separate cluster, remove the setting, and copy the data with `corelog mirror`."
                 .to_owned());
         }
         let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();

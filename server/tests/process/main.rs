@@ -33,6 +33,7 @@ mod large_machines;
 mod log;
 mod log_command;
 mod metrics;
+mod mirror;
 mod node_stats;
 mod operations;
 mod oversized;

@@ -107,7 +107,10 @@ fn documented_metrics() -> BTreeMap<String, String> {
 fn a_running_broker_serves_the_documented_metrics() {
     let folder = Folder::new("metrics-names");
     let (broker, address) = start_with_metrics(&folder, &[]);
-    assert_eq!(scrape(address).kinds, documented_metrics());
+    let mut documented = documented_metrics();
+    // A broker without a mirror exports none of these.
+    documented.retain(|name, _| !name.starts_with("corelog_mirror_"));
+    assert_eq!(scrape(address).kinds, documented);
     assert!(broker.stop().status.success());
 }
 

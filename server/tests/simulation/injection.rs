@@ -374,8 +374,8 @@ impl ScriptRun {
         Ok(())
     }
 
-    /// Corrupts a file of partition 0, or a checkpoint mirror, while the broker is stopped. Checks that everything else
-    /// keeps working, also after a power loss.
+    /// Corrupts a file of partition 0, or one copy of a checkpoint, while the broker is stopped. Checks that everything
+    /// else keeps working, also after a power loss.
     fn run_with_bad_file(mut self, file_fault: FileFault, suffix: &str, holds_records: bool) -> Result<(), String> {
         self.start_without_faults()?;
         for step in self.script.steps {
@@ -384,8 +384,8 @@ impl ScriptRun {
         self.stop()?;
         let is_match = |path: &Path| {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let is_mirror = suffix == "-a" && name.starts_with("checkpoint-");
-            name.ends_with(suffix) && (is_mirror || path.parent().is_some_and(|parent| parent.ends_with("t-0")))
+            let is_checkpoint = suffix == "-a" && name.starts_with("checkpoint-");
+            name.ends_with(suffix) && (is_checkpoint || path.parent().is_some_and(|parent| parent.ends_with("t-0")))
         };
         let mut files = self.cluster.world.files(self.cluster.broker);
         files.retain(|(path, len)| *len > 0 && is_match(path));
@@ -652,9 +652,9 @@ fn startup_removes_only_deleted_or_empty_partition_dirs() {
         create_stray_dir(&io, "empty-0", None, false).await;
     });
     run.crash(CrashKind::Kill);
-    let mirror = Path::new(DATA_DIR).join("@metadata/log-b");
-    run.cluster.world.lose_file(run.cluster.broker, &mirror).expect("the mirror exists");
-    run.start_without_faults().expect("one mirror is enough");
+    let copy = Path::new(DATA_DIR).join("@metadata/log-b");
+    run.cluster.world.lose_file(run.cluster.broker, &copy).expect("the copy exists");
+    run.start_without_faults().expect("one copy is enough");
     run.crash(CrashKind::Kill);
     run.start_without_faults().expect("the broker starts without faults");
     assert!(run.files("gone-0").is_empty() && run.files("empty-0").is_empty(), "nobody's");
@@ -663,8 +663,8 @@ fn startup_removes_only_deleted_or_empty_partition_dirs() {
     assert_eq!([run.files("t-0"), run.files("t-1")], young, "files of a known topic are kept");
     run.check(true).expect("no acknowledged data is lost");
     run.crash(CrashKind::Kill);
-    for mirror in ["@metadata/log-a", "@metadata/log-b"] {
-        run.cluster.world.lose_file(run.cluster.broker, &Path::new(DATA_DIR).join(mirror)).expect("both mirrors exist");
+    for copy in ["@metadata/log-a", "@metadata/log-b"] {
+        run.cluster.world.lose_file(run.cluster.broker, &Path::new(DATA_DIR).join(copy)).expect("both copies exist");
     }
     run.start_without_faults().expect_err("startup must fail: a new cluster would discard all records");
     assert_eq!([run.files("t-0"), run.files("t-1")], young, "the failed start leaves the files unchanged");
@@ -675,8 +675,8 @@ fn stale_metadata_log_does_not_delete_topics() {
     let mut run = run_before_first_checkpoint();
     run.crash(CrashKind::Kill);
     let (world, broker) = (run.cluster.world.clone(), run.cluster.broker);
-    let mirrors = ["@metadata/log-a", "@metadata/log-b"].map(|mirror| Path::new(DATA_DIR).join(mirror));
-    let read = || mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("the mirror exists"));
+    let copies = ["@metadata/log-a", "@metadata/log-b"].map(|copy| Path::new(DATA_DIR).join(copy));
+    let read = || copies.each_ref().map(|copy| world.file_content(broker, copy).expect("the copy exists"));
     let older = read();
     run.start_without_faults().expect("the broker starts without faults");
     run.step(Create("new", 1, NO_ROLL_MS)).expect("the topic is created");
@@ -684,7 +684,7 @@ fn stale_metadata_log_does_not_delete_topics() {
     run.crash(CrashKind::Kill);
     let newest = read();
     let put = |contents: &[Vec<u8>; 2]| {
-        mirrors.iter().zip(contents).for_each(|(mirror, content)| world.put_file(broker, mirror, content));
+        copies.iter().zip(contents).for_each(|(copy, content)| world.put_file(broker, copy, content));
     };
     put(&older);
     run.start_without_faults().expect_err("startup must fail: the new topic's records would be deleted");
@@ -700,13 +700,13 @@ fn journal_records_of_an_unknown_topic_are_quarantined() {
     run.crash(CrashKind::Kill);
     let world = run.cluster.world.clone();
     let broker = run.cluster.broker;
-    let mirrors = ["@metadata/log-a", "@metadata/log-b"].map(|mirror| Path::new(DATA_DIR).join(mirror));
-    let older = mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("the mirror exists"));
+    let copies = ["@metadata/log-a", "@metadata/log-b"].map(|copy| Path::new(DATA_DIR).join(copy));
+    let older = copies.each_ref().map(|copy| world.file_content(broker, copy).expect("the copy exists"));
     run.start_without_faults().expect("the broker starts without faults");
     run.step(Create("new", 1, NO_ROLL_MS)).expect("the topic is created");
     run.step(Append("new", 0, 1, 100)).expect("the append succeeds");
     run.crash(CrashKind::Kill);
-    mirrors.iter().zip(&older).for_each(|(mirror, content)| world.put_file(broker, mirror, content));
+    copies.iter().zip(&older).for_each(|(copy, content)| world.put_file(broker, copy, content));
     run.cluster.start(2, true);
     assert!(world.run_until(STEP_TIMEOUT, || run.cluster.is_ready()));
     run.crash(CrashKind::PowerLoss);

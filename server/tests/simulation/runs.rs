@@ -39,7 +39,8 @@ enum FileKind {
     Segment,
     Index,
     Journal,
-    Mirror,
+    /// One of the two copies of a checkpoint or of the metadata log.
+    Duplicated,
 }
 
 impl FileKind {
@@ -49,7 +50,7 @@ impl FileKind {
             Some("log") => Some(FileKind::Segment),
             Some("index" | "txnindex") => Some(FileKind::Index),
             Some("journal") => Some(FileKind::Journal),
-            None if name.starts_with("checkpoint-") || name.starts_with("log-") => Some(FileKind::Mirror),
+            None if name.starts_with("checkpoint-") || name.starts_with("log-") => Some(FileKind::Duplicated),
             _ => None,
         }
     }
@@ -273,7 +274,8 @@ impl<W: Workload> SeedRun<W> {
     }
 
     /// Simulates a worn disk (unreadable sectors) or, while the broker is stopped, a file system repair (a truncated or
-    /// lost file). Journal and mirror blocks are never permanently unreadable, because that counts as a failed disk.
+    /// lost file). Blocks of journals, checkpoints and the metadata log are never permanently unreadable, because that
+    /// counts as a failed disk.
     fn corrupt_random_file(&mut self, is_stopped: bool) {
         let Some(rng) = self.file_fault_rng.as_mut() else { return };
         let (world, broker) = (&self.cluster.world, self.cluster.broker);
@@ -281,7 +283,7 @@ impl<W: Workload> SeedRun<W> {
         let mut files = world.files(broker);
         files.retain(|(path, len)| *len > 0 && may_corrupt(path));
         // Pick the kind first, because some kinds have far more files than others.
-        let file_kind = *rng.pick(&[FileKind::Segment, FileKind::Index, FileKind::Journal, FileKind::Mirror]);
+        let file_kind = *rng.pick(&[FileKind::Segment, FileKind::Index, FileKind::Journal, FileKind::Duplicated]);
         files.retain(|(path, _)| FileKind::of(path) == Some(file_kind));
         if files.is_empty() {
             return;

@@ -133,7 +133,7 @@ pub(crate) fn vary_disk_options(cluster: &Cluster) {
 /// run, and a seed has few runs.
 pub(crate) fn random_faults(seed: u64, corruption: bool, rng: &mut TestRng, ready: Rc<Cell<bool>>) -> Faults {
     let mut faults = Faults::swarm(seed, corruption);
-    let mirror = *rng.pick(&["-a", "-b"]);
+    let copy_suffix = *rng.pick(&["-a", "-b"]);
     let corruption_factor = *rng.pick(&[1.0, 5.0, 25.0]);
     faults.lost_write *= corruption_factor;
     faults.misdirected_write *= corruption_factor;
@@ -141,7 +141,7 @@ pub(crate) fn random_faults(seed: u64, corruption: bool, rng: &mut TestRng, read
     // A corrupt segment block loses far more records than a corrupt journal block.
     let spares_segments = TestRng::new(seed, FILE_FAULT_STREAM + 1).one_in(2);
     let spared = move |path: &Path| spares_segments && path.extension().is_some_and(|extension| extension == "log");
-    let filter = move |path: &Path| may_corrupt(path, mirror, ready.get()) && !spared(path);
+    let filter = move |path: &Path| may_corrupt(path, copy_suffix, ready.get()) && !spared(path);
     faults.corruption_filter = Some(Rc::new(filter));
     let more = *rng.pick(&[1.0, 1.0, 5.0, 20.0]);
     for rate in [
@@ -169,15 +169,15 @@ pub(crate) fn add_exhaustion_faults(seed: u64, faults: &mut Faults) {
 
 /// Returns whether the simulator may corrupt `path`.
 ///
-/// Only one copy of a mirrored file is corrupted, because losing both merely prevents startup. Journals are corrupted
-/// only while the broker serves: the ledger inspects them at a crash and would miss corruption between the crash and
-/// recovery.
-fn may_corrupt(path: &Path, mirror: &str, ready: bool) -> bool {
+/// Only one copy of a checkpoint or of the metadata log is corrupted, because losing both merely prevents startup.
+/// Journals are corrupted only while the broker serves: the ledger inspects them at a crash and would miss corruption
+/// between the crash and recovery.
+fn may_corrupt(path: &Path, copy_suffix: &str, ready: bool) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let mirrored = name.starts_with("log-") || name.starts_with("checkpoint-");
+    let has_two_copies = name.starts_with("log-") || name.starts_with("checkpoint-");
     let is_journal = name.ends_with(".journal");
-    if mirrored {
-        name.trim_end_matches(".new").ends_with(mirror)
+    if has_two_copies {
+        name.trim_end_matches(".new").ends_with(copy_suffix)
     } else {
         name.contains('.') && (ready || !is_journal)
     }

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
-use super::{Context, remote, topics};
+use super::{Context, mirrors, remote, topics};
 use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
@@ -114,6 +114,7 @@ fn records(
         records.push(target.record(name, Some(value)));
     }
     if let TargetKind::Topic(id) = target.kind {
+        mirrors::check_configs(context, id, &configs)?;
         remote::check_configs(context, &context.image.topics[&id].name, &target.current, &configs)?;
         records.extend(remote::on_configs_changed(context, id, &configs));
     }

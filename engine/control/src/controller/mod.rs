@@ -13,6 +13,7 @@ pub mod elections;
 mod entry_space;
 pub mod features;
 mod isr;
+pub mod mirrors;
 pub mod node_info;
 pub mod operations;
 mod partition_change;
@@ -237,6 +238,13 @@ impl Controller {
             ControllerRequest::RestoreRemote(restore) => ControllerReply::Done(remote::restore(&mut context, restore)),
             ControllerRequest::ChangeRemote(changes) => {
                 remote::change(&mut context, changes).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::ChangeMirror(name, change) => {
+                ControllerReply::Partitions(Box::pin(mirrors::change(&mut context, name, change)).await)
+            }
+            ControllerRequest::UpdateMirroredPartitions(updates) => {
+                mirrors::update_partitions(&mut context, updates).await;
                 ControllerReply::Done(Ok(()))
             }
             ControllerRequest::Operate(step) => {

@@ -9,6 +9,7 @@ use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
 use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
+use super::mirrors::MirrorChange;
 use super::node_info::NodeAnnouncement;
 use super::operations::steps::Step;
 use super::quotas::QuotaAlteration;
@@ -19,6 +20,7 @@ use crate::ids::PartitionId;
 use crate::link::field::variants;
 use crate::metadata::acls::{AclBinding, AclFilter};
 use crate::metadata::brokers::{Broker, Voter};
+use crate::metadata::mirrors::PartitionUpdate;
 use crate::metadata::partitions::IsrChange;
 use crate::metadata::scram::Secret;
 use crate::metadata::tokens::DelegationToken;
@@ -103,6 +105,10 @@ pub enum ControllerRequest {
     ChangeRemote(Vec<RemoteChange>),
     /// Adopts or restores data from the remote store.
     RestoreRemote(RemoteRestore),
+    /// Changes the mirror with this name.
+    ChangeMirror(String, Box<MirrorChange>),
+    /// Records positions and cuts, each for the leader in the given epoch. Outdated updates are ignored.
+    UpdateMirroredPartitions(Vec<(PartitionId, i32, PartitionUpdate)>),
     /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
     /// has been stable for a while.
     MaintainPartitions,
@@ -201,6 +207,8 @@ variants!(ControllerRequest {
     33 => UnregisterController(id),
     34 => Operate(step),
     35 => Operations(json),
+    36 => ChangeMirror(name, change),
+    37 => UpdateMirroredPartitions(updates),
 });
 
 /// A topic to create.
@@ -333,7 +341,7 @@ pub enum ControllerReply {
     Pending(Result<BTreeSet<i32>, ApiError>),
     /// The result of each requested ISR change.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
-    /// One result for each partition of an election or a reassignment.
+    /// One result for each partition of an election or a reassignment, or the results of a [`MirrorChange`].
     Partitions(Vec<Result<(), ApiError>>),
     /// The result of a request that has no per-item results.
     Done(Result<(), ApiError>),
@@ -472,7 +480,9 @@ impl ControllerRequest {
             ControllerRequest::Reassign { reassignments, .. } => {
                 ControllerReply::Partitions(vec![reject(); reassignments.len()])
             }
+            ControllerRequest::ChangeMirror(..) => ControllerReply::Partitions(vec![reject()]),
             ControllerRequest::RebalanceLeaders
+            | ControllerRequest::UpdateMirroredPartitions(_)
             | ControllerRequest::MaintainPartitions
             | ControllerRequest::Operate(_)
             | ControllerRequest::InitScram { .. }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
-use super::{Context, alter, describe, elections, placement, remote};
+use super::{Context, alter, describe, elections, mirrors, placement, remote};
 use crate::ids::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::topic_configs;
@@ -52,7 +52,7 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
 
 /// Counts how many more partitions the current request may create. Two limits apply: a fixed maximum per request, and a
 /// cluster-wide maximum derived from the controller's memory.
-struct PartitionBudget {
+pub(super) struct PartitionBudget {
     in_request: usize,
     in_memory: usize,
     /// The node id of the active controller, or `None` on a single-node broker.
@@ -60,7 +60,7 @@ struct PartitionBudget {
 }
 
 impl PartitionBudget {
-    fn new(context: &Context<'_>) -> PartitionBudget {
+    pub(super) fn new(context: &Context<'_>) -> PartitionBudget {
         let in_memory = context.limits.partitions.saturating_sub(context.image.partition_count);
         let controller_id = (!context.image.is_single_node()).then_some(context.settings.node_id);
         PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, controller_id }
@@ -154,7 +154,7 @@ pub(super) fn restore(context: &mut Context<'_>, topic: &NewTopic, id: Uuid) -> 
     }
 }
 
-fn create_one(
+pub(super) fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
     id: Option<Uuid>,
@@ -315,7 +315,11 @@ pub(super) async fn create_partitions(
     for topic in topics {
         context.yield_budget.spend(1).await;
         let result = match counts[topic.name.as_str()] {
-            1 => grow(context, topic, validate_only, &mut budget),
+            1 => {
+                let id = context.image.names.get(&topic.name).copied().unwrap_or(Uuid::ZERO);
+                mirrors::check_is_not_copying(context, id, "add partitions")
+                    .and_then(|()| grow(context, topic, validate_only, &mut budget))
+            }
             _ if !reported.insert(&topic.name) => continue,
             _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
         };
@@ -324,7 +328,7 @@ pub(super) async fn create_partitions(
     results
 }
 
-fn grow(
+pub(super) fn grow(
     context: &mut Context<'_>,
     new: &NewPartitions,
     validate_only: bool,

@@ -38,6 +38,9 @@ pub(crate) struct CommittedOffset {
     pub commit_timestamp: i64,
     /// The expiration time in milliseconds since the Unix epoch, if an old client requested a retention time.
     pub expire_timestamp: Option<i64>,
+    /// For an offset that a mirror has copied, its term and its round (mirroring M15). It follows the topic id in the
+    /// record.
+    pub mirror_version: Option<std::num::NonZeroU64>,
 }
 
 impl CommittedOffset {
@@ -53,12 +56,14 @@ impl CommittedOffset {
         let version = if self.expire_timestamp.is_some() { EXPIRING_VALUE_VERSION } else { VALUE_VERSION };
         let value = encode_value(&value, version).expect("offset metadata came from a request, so it fits in a record");
         let topic_id = self.topic_id.as_ref().map_or(&[][..], |id| &id.0);
-        Record { key: key(group, topic, partition), value: Some([&value, topic_id].concat().into()) }
+        let mirror_version = self.mirror_version.map(|version| version.get().to_be_bytes());
+        let value = [&value[..], topic_id, mirror_version.as_ref().map_or(&[][..], |bytes| bytes)].concat();
+        Record { key: key(group, topic, partition), value: Some(value.into()) }
     }
 }
 
 /// Maximum size of an offset record in bytes, excluding its strings.
-const RECORD_BYTES: usize = 92;
+const RECORD_BYTES: usize = 100;
 /// Memory of a topic in the index of groups by topic, besides its groups. A topic name has at most 249 bytes.
 const INDEXED_TOPIC_BYTES: usize = node_bytes::<Name, ()>() + shared_bytes(249);
 /// Pending offsets that replace committed ones need no free memory while they take less than these bytes plus a quarter
@@ -280,6 +285,14 @@ impl Offsets {
     /// Returns true if the group has any offsets, either committed or pending in an open transaction.
     pub(crate) fn has_any(&self, group: &str) -> bool {
         self.committed.groups.contains_key(group) || self.pending.groups.contains_key(group)
+    }
+
+    /// Returns true if the group's first committed offset has been copied by a mirror.
+    pub(crate) fn is_mirrored(&self, group: &str) -> bool {
+        let first = self.partitions(group).find_map(|(topic, mut partitions)| Some((topic, partitions.next()?)));
+        first.is_some_and(|(topic, partition)| {
+            matches!(self.fetch(group, topic, partition, false), FetchedOffset::Committed(it) if it.mirror_version.is_some())
+        })
     }
 
     /// Returns the first id within `from` of a group that has committed offsets.
@@ -528,10 +541,10 @@ impl Offsets {
         let mut decoder = Decoder::new(value);
         let version = decoder.i16()?;
         let value = OffsetCommitValue::decode(&mut decoder, version)?;
-        let topic_id = decoder.remaining().try_into().ok().map(Uuid);
-        if topic_id.is_none() {
-            decoder.finish()?;
-        }
+        let topic_id = (!decoder.remaining().is_empty()).then(|| decoder.take(16)).transpose()?;
+        let topic_id = topic_id.map(|id| Uuid(id.try_into().expect("16 bytes were taken")));
+        let mirror_version = (!decoder.remaining().is_empty()).then(|| decoder.i64()).transpose()?;
+        decoder.finish()?;
         let committed = CommittedOffset {
             topic_id,
             offset: value.offset,
@@ -539,6 +552,7 @@ impl Offsets {
             metadata: value.metadata.into_owned(),
             commit_timestamp: value.commit_timestamp,
             expire_timestamp: (value.expire_timestamp >= 0).then_some(value.expire_timestamp),
+            mirror_version: mirror_version.and_then(|version| std::num::NonZeroU64::new(version as u64)),
         };
         self.put(&group, &topic, partition, committed, producer);
         Ok(Some(group))
@@ -564,6 +578,7 @@ mod tests {
             metadata: "m".to_owned(),
             commit_timestamp: 5,
             expire_timestamp: None,
+            mirror_version: None,
         }
     }
 

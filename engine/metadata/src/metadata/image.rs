@@ -18,6 +18,7 @@ use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::{dynamic_configs, topic_configs};
 use super::delta::MetadataDelta;
+use super::mirrors::Mirrors;
 use super::operations::{NodeMode, Operations};
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
@@ -105,6 +106,8 @@ pub struct MetadataImage {
     pub remote: RemoteMetadata,
     /// Drains, decommissions and rebalances, and their marks on nodes and partitions.
     pub operations: Operations,
+    /// The mirrors, and the topics that they copy or have copied.
+    pub mirrors: Mirrors,
     /// The feature levels set by UpdateFeatures. [`super::features::level`] supplies defaults for the others.
     pub features: BTreeMap<String, i16>,
     /// The configs of groups and client metrics subscriptions, by resource type and name.
@@ -141,6 +144,7 @@ impl Default for MetadataImage {
             tokens: Tokens::default(),
             remote: RemoteMetadata::default(),
             operations: Operations::default(),
+            mirrors: Mirrors::default(),
             features: BTreeMap::new(),
             resource_configs: Map::default(),
             setting_bytes: 0,
@@ -336,7 +340,13 @@ impl MetadataImage {
                 if is_set { SETTING_BYTES + user.len() } else { 0 }
             }
             MetadataRecord::DelegationToken { id, .. } => self.tokens.get(id).map_or(0, DelegationToken::bytes),
+            MetadataRecord::MirroredAcl { binding, .. } if self.mirrors.acls.contains_key(binding) => binding.bytes(),
             MetadataRecord::Acl { .. }
+            | MetadataRecord::MirroredAcl { .. }
+            | MetadataRecord::Mirror { .. }
+            | MetadataRecord::MirroredTopic { .. }
+            | MetadataRecord::MirrorPosition { .. }
+            | MetadataRecord::MirrorSeal { .. }
             | MetadataRecord::ScramSecret(_)
             | MetadataRecord::Cluster { .. }
             | MetadataRecord::ChosenClusterId { .. }
@@ -380,6 +390,7 @@ impl MetadataImage {
                         self.remote.pointers.remove_mut(&(*id, partition));
                     }
                     self.operations.remove_topic(*id);
+                    self.mirrors.remove_topic(*id);
                     self.names.remove_mut(&topic.name);
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
@@ -437,6 +448,24 @@ impl MetadataImage {
                 self.topics.get(topic_id).ok_or(ApplyError::NoTopic(*topic_id))?;
                 self.operations.pin(*topic_id, partitions);
             }
+            MetadataRecord::Mirror { name, mirror } => self.mirrors.set_mirror(name, mirror.as_deref()),
+            MetadataRecord::MirroredTopic { topic_id, topic } => {
+                self.topics.get(topic_id).ok_or(ApplyError::NoTopic(*topic_id))?;
+                self.mirrors.topics.insert_mut(*topic_id, topic.clone());
+            }
+            MetadataRecord::MirrorPosition { id, position } => {
+                self.check_partition(*id)?;
+                self.mirrors.positions.insert_mut(*id, (**position).clone());
+            }
+            MetadataRecord::MirrorSeal { id, seal: Some(seal) } => {
+                self.check_partition(*id)?;
+                self.mirrors.seals.insert_mut(*id, *seal);
+            }
+            MetadataRecord::MirrorSeal { id, seal: None } => drop(self.mirrors.seals.remove_mut(id)),
+            MetadataRecord::MirroredAcl { binding, mirror: Some(name) } => {
+                self.mirrors.acls.insert_mut(binding.clone(), name.clone());
+            }
+            MetadataRecord::MirroredAcl { binding, mirror: None } => drop(self.mirrors.acls.remove_mut(binding)),
             MetadataRecord::Voter { id, voter: Some(voter) } => {
                 self.voters.insert(*id, voter.clone());
                 self.removed_controllers.remove(id);
@@ -528,6 +557,7 @@ impl MetadataImage {
             tokens,
             remote: RemoteMetadata { pointers, owner, purges },
             operations,
+            mirrors,
             features,
             resource_configs,
             setting_bytes: _,
@@ -564,6 +594,7 @@ impl MetadataImage {
         records.extend(owner.clone().map(|marker| MetadataRecord::RemoteOwner { marker }));
         records.extend(purges.keys().map(|&topic_id| MetadataRecord::RemotePurge { topic_id, is_done: false }));
         records.extend(operation_records(operations));
+        records.extend(mirrors.to_records());
         records.push(MetadataRecord::ProducerIds { next: *next_producer_id });
         records.extend(acls.iter().map(|binding| MetadataRecord::Acl { binding, removed: false }));
         for (entity, values) in quotas {
@@ -709,6 +740,7 @@ impl MetadataDelta {
         for (one, other) in [(before, after), (after, before)] {
             self.topics
                 .extend(one.topics.iter().filter(|(id, topic)| other.topics.get(id) != Some(topic)).map(|(id, _)| *id));
+            self.topics.extend(one.mirrors.changed_topics(&other.mirrors));
             let configs =
                 one.resource_configs.iter().filter(|(key, values)| other.resource_configs.get(key) != Some(values));
             let of_groups = configs.filter(|((kind, _), _)| *kind == ResourceKind::Group);
@@ -728,6 +760,8 @@ impl MetadataDelta {
             }
             MetadataRecord::Partition { topic_id, .. }
             | MetadataRecord::Move { topic_id, .. }
+            | MetadataRecord::MirroredTopic { topic_id, .. }
+            | MetadataRecord::MirrorSeal { id: PartitionId { topic_id, .. }, .. }
             | MetadataRecord::TopicConfig { topic_id, .. } => {
                 self.topics.insert(*topic_id);
             }
@@ -760,6 +794,9 @@ impl MetadataDelta {
             | MetadataRecord::RemotePurge { .. }
             | MetadataRecord::RemovedController { .. }
             | MetadataRecord::PinPartitions { .. }
+            | MetadataRecord::Mirror { .. }
+            | MetadataRecord::MirrorPosition { .. }
+            | MetadataRecord::MirroredAcl { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }
@@ -863,6 +900,11 @@ mod tests {
         records.extend((0..10).map(partition));
         let mut samples = MetadataRecord::samples(0, Version::LATEST);
         samples.retain(|it| !matches!(it, MetadataRecord::Topic { .. } | MetadataRecord::RemoveTopic { .. }));
+        for sample in &mut samples {
+            if let MetadataRecord::MirrorPosition { id: at, .. } | MetadataRecord::MirrorSeal { id: at, .. } = sample {
+                *at = PartitionId { topic_id: id, partition: 3 };
+            }
+        }
         let check_snapshot = |image: &MetadataImage, last: &MetadataRecord| {
             let mut rebuilt = MetadataImage::default();
             assert_eq!(image.to_records().iter().try_for_each(|it| rebuilt.apply(it)), Ok(()), "after {last:?}");

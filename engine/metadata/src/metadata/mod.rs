@@ -13,6 +13,7 @@ mod delta;
 pub mod features;
 pub mod image;
 pub mod min_isr;
+pub mod mirrors;
 pub mod operations;
 pub mod partitions;
 pub mod quotas;

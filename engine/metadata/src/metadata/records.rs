@@ -12,12 +12,14 @@ use super::acls::AclBinding;
 use super::brokers::{Broker, BrokerStatus, NodeInfo, Voter};
 use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
+use super::mirrors::{Mirror, MirroredTopic, Position, Seal};
 use super::operations::{ActiveMove, Definition, NodeMode, Progress};
 use super::partitions::PartitionState;
 use super::quotas::Entity;
 use super::remote::RemotePointer;
 use super::scram::{ScramCredential, ScramMechanism, Secret};
 use super::tokens::DelegationToken;
+use crate::ids::PartitionId;
 use crate::link::field::{Decoder, Encoder, Field, variants};
 use crate::protocol::Uuid;
 use crate::version::Version;
@@ -228,6 +230,41 @@ pub enum MetadataRecord {
         /// The indexes of the partitions.
         partitions: Vec<i32>,
     },
+    /// Creates, changes or deletes a mirror.
+    Mirror {
+        /// The mirror's name.
+        name: String,
+        /// The complete mirror, or `None` to delete it.
+        mirror: Option<Box<Mirror>>,
+    },
+    /// Makes a topic part of a mirror, or changes its phase.
+    MirroredTopic {
+        /// The id of the local topic.
+        topic_id: Uuid,
+        /// The complete state.
+        topic: MirroredTopic,
+    },
+    /// Sets the position of a mirrored partition.
+    MirrorPosition {
+        /// The partition.
+        id: PartitionId,
+        /// The complete position.
+        position: Box<Position>,
+    },
+    /// Seals a mirrored partition, or makes it writable.
+    MirrorSeal {
+        /// The partition.
+        id: PartitionId,
+        /// The complete seal, or `None` if the topic is attached to a mirror again.
+        seal: Option<Seal>,
+    },
+    /// Records which mirror has added an ACL.
+    MirroredAcl {
+        /// The ACL, which has a record of its own.
+        binding: AclBinding,
+        /// The mirror's name, or `None` if no mirror may remove the ACL.
+        mirror: Option<String>,
+    },
 }
 // Never reuse the number of a kind.
 variants!(MetadataRecord {
@@ -260,6 +297,11 @@ variants!(MetadataRecord {
     27 => Move { topic_id, partition, state },
     28 => NodeMode { id, mode },
     29 => PinPartitions { topic_id, partitions },
+    30 => Mirror { name, mirror },
+    31 => MirroredTopic { topic_id, topic },
+    32 => MirrorPosition { id, position },
+    33 => MirrorSeal { id, seal },
+    34 => MirroredAcl { binding, mirror },
 });
 
 /// An error decoding a metadata record.

@@ -171,7 +171,7 @@ impl Shard {
     /// controller has already limited them.
     pub fn update_partition_memory(&self, image: &MetadataImage) {
         let partition_bytes = self.context.partitions.borrow().len() * PARTITION_BYTES;
-        let image_bytes = image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES;
+        let image_bytes = image.setting_bytes + image.name_bytes * TOPIC_NAME_COPIES + image.mirrors.bytes();
         // The Raft log stays in memory until it has grown to twice the size of a snapshot.
         let snapshot_bytes = image.setting_bytes + image.name_bytes + image.partition_count * PARTITION_RECORD_BYTES;
         let raft_bytes = if self.context.is_clustered { 2 * snapshot_bytes } else { 0 };
@@ -181,7 +181,7 @@ impl Shard {
 
     fn apply_partition(&self, image: &MetadataImage, topic: &Topic, config: &TopicConfig, id: PartitionId) {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id) {
-            partition.apply(config);
+            partition.apply(config, image.mirrors.seal(id));
             return self.lead_if_single_node(partition, topic, id);
         }
         if !self.hosts(topic, id) {
@@ -190,13 +190,22 @@ impl Shard {
         let (assignment, dir) = self.locate_partition(image, topic, id);
         let mut log = Log::restore(LogCheckpoint::new(id), &topic.name, dir, Default::default());
         log.set_owner_epoch(1);
-        self.add_partition(topic, config, log, assignment);
+        self.add_partition(image, topic, config, log, assignment);
     }
 
     pub(super) fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
         if self.cluster.is_none() && may_lead_alone(&partition.log.borrow()) {
             partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
             self.sampler.request(partition);
+        }
+    }
+
+    /// Makes a single node begin again to lead the partitions `ids`, whose logs have got their batches from the journal.
+    pub fn lead_replayed_logs(&self, ids: &[PartitionId]) {
+        let mut partitions = self.context.partitions.borrow_mut();
+        for id in ids {
+            let partition = partitions.get_mut(id).expect("a replayed log must have a partition");
+            partition.epoch_if_leader().into_iter().for_each(|epoch| partition.become_leader(epoch));
         }
     }
 
@@ -220,12 +229,20 @@ impl Shard {
     }
 
     /// Registers a partition with the given recovered or newly created log.
-    pub fn add_partition(&self, topic: &Topic, config: &TopicConfig, mut log: Log, assignment: DirAssignment) {
+    pub fn add_partition(
+        &self,
+        image: &MetadataImage,
+        topic: &Topic,
+        config: &TopicConfig,
+        mut log: Log,
+        assignment: DirAssignment,
+    ) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
         log.producers().count_in(&self.store.producers);
         log.count_append_times_in(self.store.lag_memory.empty_loan());
-        let mut partition = Partition::new(log, assignment, topic, config);
+        let mut partition = Partition::new(log, assignment, topic);
+        partition.apply(config, image.mirrors.seal(id));
         self.lead_if_single_node(&mut partition, topic, id);
         self.store.dirty_logs.add(&partition.log);
         self.context.partitions.borrow_mut().insert(id, partition);

@@ -47,6 +47,8 @@ pub enum Request {
     PrepareReads(ReadPositions, Instant),
     /// Measures the lag of a consumer at each origin. This broker must lead the partitions.
     Lag(Vec<(PartitionId, LagOrigin)>),
+    /// Reports how far these mirrored partitions have got. This broker must lead them.
+    MirrorProgress(Vec<PartitionId>),
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
@@ -130,6 +132,8 @@ pub enum Reply {
     ListOffsets(Vec<ListedOffset>),
     /// One result per offset, in request order.
     Lag(Vec<Result<PartitionLag, ErrorCode>>),
+    /// One result per partition, in request order. `None` if this broker cannot report as the leader.
+    MirrorProgress(Vec<Option<MirrorProgress>>),
     /// One result per partition, in request order.
     EpochEnd(Vec<EpochEndResult>),
     /// This replica's copy of the batches that another replica requested to repair its corrupt log. May be incomplete
@@ -400,7 +404,46 @@ pub struct ReadPart {
     /// True if the records come from the remote tier. A fetch returns them without waiting for more, because they may
     /// leave the cache meanwhile.
     pub is_remote: bool,
+    /// True if a mirror has yet to copy the requested offset. A fetch waits in spite of the error (mirroring M23).
+    pub is_ahead_of_mirror: bool,
 }
+
+/// The state of a mirrored partition on its leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MirrorProgress {
+    /// The log start offset, over both tiers.
+    pub start: i64,
+    /// The last stable offset.
+    pub stable_end: i64,
+    /// The high watermark.
+    pub committed_end: i64,
+    /// The log end offset.
+    pub end: i64,
+    /// The number of open transactions.
+    pub open_transactions: u32,
+    /// The source's high watermark in its last response.
+    pub source_end: Option<i64>,
+    /// The source's leader epoch in which the logs were last found to agree (mirroring M10).
+    pub checked_epoch: Option<i32>,
+    /// True if the leader no longer copies. Its own markers may then have raised the offsets.
+    pub is_sealed: bool,
+    /// The time since the log last had all records of the source, in milliseconds. `None` if this leader never had.
+    pub behind_ms: Option<u64>,
+    /// The reason why the partition makes no progress, as a clause.
+    pub problem: Option<String>,
+}
+crate::link::field::fields!(MirrorProgress {
+    start,
+    stable_end,
+    committed_end,
+    end,
+    open_transactions,
+    source_end,
+    checked_epoch,
+    is_sealed,
+    behind_ms,
+    problem
+});
 
 /// A follower's request for the log state at an offset.
 #[derive(Debug, Clone, Copy)]
@@ -428,6 +471,7 @@ impl ReadPart {
             awaits_memory: false,
             loading_offset: None,
             is_remote: false,
+            is_ahead_of_mirror: false,
         }
     }
 }

@@ -17,6 +17,8 @@ mod fetch;
 mod lag;
 mod maintenance;
 pub mod message;
+mod mirror_role;
+pub mod mirroring;
 pub mod node_events;
 pub(crate) mod partition;
 mod partition_map;
@@ -70,8 +72,10 @@ use maintenance::retention::RetentionEnforcer;
 use maintenance::scrub::Scrubber;
 use maintenance::truncation::Truncator;
 use message::{Reply, Request};
+use mirroring::MirrorReports;
 use node_events::{NodeEvents, NodeWarning};
 use produce::backpressure::Backpressure;
+pub use produce::mirrored::{BatchSummary, MirroredLog, Refusal};
 pub use produce::prevalidation::Prevalidator;
 use produce::queue::ProduceQueue;
 use produce::slow_path::SlowPath;
@@ -164,6 +168,8 @@ pub struct Shard {
     validator: Rc<Validator>,
     /// Validates the batches that this core's connections produce to other shards.
     pub prevalidator: Rc<Prevalidator>,
+    /// The progress of the mirrored partitions.
+    pub mirror_reports: MirrorReports,
 }
 
 /// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
@@ -340,6 +346,7 @@ impl Shard {
             slow_path: SlowPath::default(),
             exchange: start.exchange,
             commit_timeouts: CommitTimeouts::new(&context),
+            mirror_reports: MirrorReports::new(&context),
             purgatory: Rc::default(),
             apply_queue: ApplyQueue::default(),
             partition_memory: RefCell::new(context.memory_budget.empty_reservation(Memory::Partitions)),
@@ -507,6 +514,9 @@ impl Shard {
             Request::Lag(offsets) => {
                 let lag = self.lag.clone();
                 io.spawn(Class::Background, async move { reply.send(Reply::Lag(lag.measure(offsets).await)) });
+            }
+            Request::MirrorProgress(ids) => {
+                self.respond_per_part(ids, reply, |shard, id| shard.mirror_reports.progress(*id), Reply::MirrorProgress)
             }
             Request::EpochEnd(parts) => {
                 self.respond_per_part(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)
@@ -677,6 +687,16 @@ impl Shard {
     /// Returns the number of produced batches, and of fetches from the remote tier, that are waiting on this shard.
     pub fn waiting(&self) -> usize {
         self.purgatory.waiting() + self.commit_timeouts.waiting()
+    }
+
+    /// Returns the latest metadata image that this shard has applied.
+    pub fn applied_image(&self) -> Arc<MetadataImage> {
+        self.context.image()
+    }
+
+    /// Returns the notification that this shard has applied a metadata image.
+    pub fn applied_images(&self) -> &Notify {
+        &self.remote.applied
     }
 
     /// Returns the node's count of the events that can end a transaction.

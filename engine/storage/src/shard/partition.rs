@@ -17,6 +17,7 @@ use super::message::{
     EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
     Verification, VerificationGuard, VerifyTransaction,
 };
+use super::mirror_role::MirrorRole;
 use super::replicas::{Replicated, view};
 use super::role::LeaderState;
 use super::sample::SampleState;
@@ -27,12 +28,13 @@ use crate::io::Instant;
 use crate::limits::MAX_LOG_END_OFFSET;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
-use crate::log::partition::config::LogConfig;
+use crate::log::partition::config::{LogConfig, Retention};
 use crate::log::producers::state::{IncomingBatch, SequenceCheck};
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::topic_configs::TopicConfig;
 use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
+use crate::metadata::mirrors::Seal;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::end_transaction_marker;
@@ -64,10 +66,25 @@ pub(crate) struct Partition {
     /// True while this leader has yet to restore the markers of transactions that began in the remote tier. It accepts
     /// no appends until then (TS17).
     has_lost_markers: bool,
+    /// The value of `read.only`.
+    is_read_only: bool,
+    /// `None` if the partition has never been mirrored.
+    pub(super) mirror: Option<Box<MirrorRole>>,
 }
 
 /// The error message for a batch that would pass [`MAX_LOG_END_OFFSET`].
 const NO_OFFSETS_LEFT: &str = "The partition has reached the highest offset, 2^61. Produce to another topic.";
+
+const MIRRORED: &str = "The topic is the copy of a mirror, and not writable. See `corelog mirror status`.";
+const READ_ONLY: &str = "The topic has read.only=true.";
+
+fn policy_violation(message: &str) -> AppendOutcome {
+    let details = RejectionDetails { record_errors: Vec::new(), message: Some(message.to_owned()) };
+    AppendOutcome::Completed(Produced {
+        details: Some(Box::new(details)),
+        ..Produced::rejected(ErrorCode::PolicyViolation)
+    })
+}
 
 /// The rules against which a partition's incoming batches are validated.
 pub(crate) struct BatchRules {
@@ -186,10 +203,10 @@ impl Partition {
     /// Creates the local replica of a partition, initially not the leader.
     ///
     /// The caller must first call `Log::count_producers_in` on `log`, so that its producer state counts against the
-    /// memory limit.
-    pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic, config: &TopicConfig) -> Partition {
+    /// memory limit, and afterwards [`Partition::apply`].
+    pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic) -> Partition {
         let memory = log.producer_memory();
-        let mut partition = Partition {
+        Partition {
             name: log.name.clone(),
             log: Rc::new(RefCell::new(log)),
             replicated: None,
@@ -202,9 +219,9 @@ impl Partition {
             reclaimable_end: None,
             is_internal: is_internal(&topic.name),
             has_lost_markers: false,
-        };
-        partition.apply(config);
-        partition
+            is_read_only: false,
+            mirror: None,
+        }
     }
 
     /// Returns the partition's data directory assignment.
@@ -222,12 +239,40 @@ impl Partition {
         self.rules.max_message_bytes
     }
 
-    /// Applies the topic's effective configs.
-    pub(crate) fn apply(&mut self, config: &TopicConfig) {
+    /// Applies the topic's effective configs, and the result of [`crate::metadata::mirrors::Mirrors::seal`].
+    pub(crate) fn apply(&mut self, config: &TopicConfig, seal: Option<Option<Seal>>) {
         self.rules = topic_rules(config);
         self.relaxed = config.durability_relaxed;
         self.allows_delete = config.delete;
-        self.log.borrow_mut().configure(LogConfig::new(config, self.is_internal));
+        self.is_read_only = config.is_read_only;
+        self.mirror = seal.map(|seal| Box::new(MirrorRole::new(seal, &self.log.borrow())));
+        let mut log_config = LogConfig::new(config, self.is_internal);
+        if self.has_no_cut() {
+            // The log start offset follows the source's instead (mirroring M6).
+            log_config.retention = Retention::UNLIMITED;
+        }
+        self.log.borrow_mut().configure(log_config);
+    }
+
+    /// Returns true while the partition follows the source of a mirror.
+    pub(super) fn is_mirroring(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|mirror| mirror.seal.is_none())
+    }
+
+    /// Returns true while the partition is mirrored or being sealed, so that its log may still grow by copied batches.
+    fn has_no_cut(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|mirror| mirror.seal.is_none_or(|seal| seal.cut.is_none()))
+    }
+
+    /// Returns true while only a mirror may append to the partition (mirroring M5).
+    pub(super) fn is_copy(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|mirror| !mirror.is_writable)
+    }
+
+    /// Returns the largest leader epoch not above `epoch` and its end offset, in a log that ends at `end`.
+    fn end_of_epoch(&self, log: &Log, epoch: i32, end: i64) -> (i32, i64) {
+        let of_mirror = self.mirror.as_ref().and_then(|mirror| mirror.epoch_end(log, epoch));
+        of_mirror.map_or_else(|| log.leader_epochs().end_of(epoch, end), |end| (epoch, end))
     }
 
     /// Makes this replica the leader for `epoch`.
@@ -238,7 +283,10 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
-        self.has_lost_markers = !log.tiers().open_below_remote_end().is_empty() && !planted!(LostMarkerNotRestored);
+        self.mirror.iter_mut().for_each(|mirror| **mirror = MirrorRole::new(mirror.seal, &log));
+        // A mirror copies lost markers from its source again.
+        let restores_markers = !self.is_mirroring() && !planted!(LostMarkerNotRestored);
+        self.has_lost_markers = restores_markers && !log.tiers().open_below_remote_end().is_empty();
         if is_change || self.has_lost_markers {
             log.watchers.mark_all();
         }
@@ -387,10 +435,10 @@ impl Partition {
     /// Validates a DeleteRecords `offset` (−1 means the high watermark) and returns the new log start offset.
     ///
     /// # Errors
-    /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`; `OFFSET_OUT_OF_RANGE` if the offset is
-    /// beyond the high watermark; `NOT_LEADER_OR_FOLLOWER`.
+    /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`, or the partition is mirrored;
+    /// `OFFSET_OUT_OF_RANGE` if the offset is beyond the high watermark; `NOT_LEADER_OR_FOLLOWER`.
     pub(crate) fn check_delete_offset(&self, offset: i64) -> Result<i64, ErrorCode> {
-        if !self.allows_delete {
+        if !self.allows_delete || self.is_copy() {
             return Err(ErrorCode::PolicyViolation);
         }
         let is_all = offset == -1 && self.check_offsets_available() == ErrorCode::None;
@@ -550,6 +598,10 @@ impl Partition {
             return Err(ErrorCode::NotEnoughReplicas);
         }
         let mut log = self.log.borrow_mut();
+        // No transaction of this cluster has records in a copy.
+        if self.is_copy() && !planted!(MirrorWritesLocalMarker) {
+            return Ok(CommitTarget { id: log.id, epoch: self.role.epoch, end: 0, acks_all: true });
+        }
         if log.is_suspended() || log.is_broken() {
             return Err(ErrorCode::KafkaStorageError);
         }
@@ -584,13 +636,13 @@ impl Partition {
             details: None,
         };
         if log.log_end_offset() + i64::from(batch.last_offset_delta) >= MAX_LOG_END_OFFSET {
-            return AppendOutcome::Completed(Produced {
-                details: Some(Box::new(RejectionDetails {
-                    record_errors: Vec::new(),
-                    message: Some(NO_OFFSETS_LEFT.to_owned()),
-                })),
-                ..Produced::rejected(ErrorCode::PolicyViolation)
-            });
+            return policy_violation(NO_OFFSETS_LEFT);
+        }
+        if self.is_copy() {
+            return policy_violation(MIRRORED);
+        }
+        if self.is_read_only && batch.producer.is_none() {
+            return policy_violation(READ_ONLY);
         }
         if let Some(producer) = &batch.producer {
             let incoming = IncomingBatch {
@@ -602,6 +654,10 @@ impl Partition {
             };
             let rejected = |error| AppendOutcome::Completed(Produced { log_start_offset, ..Produced::rejected(error) });
             match log.producers().check(&incoming) {
+                // The retry of a stored batch still succeeds, so that its producer does not send it elsewhere too.
+                SequenceCheck::Append | SequenceCheck::Reject(_) if self.is_read_only => {
+                    return policy_violation(READ_ONLY);
+                }
                 SequenceCheck::Append => {
                     if !log.producers().contains(producer.id)
                         && let Some(error) = self.role.rejections.hold_back(&incoming)
@@ -735,7 +791,7 @@ impl Partition {
         if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
             return ReadPart::rejected(error);
         }
-        let mut log = self.log.borrow_mut();
+        let log = self.log.borrow();
         let last_stable_offset = log.last_stable_offset().min(high_watermark);
         let frame = ReadPart {
             high_watermark,
@@ -748,13 +804,16 @@ impl Partition {
         assert!(start <= stable && stable <= high_watermark, "{}: {start}, {stable}, {high_watermark}", self.name);
         if last_fetched_epoch >= 0 {
             let end = log.log_end_offset();
-            let (epoch, epoch_end) = log.epochs().end_of(last_fetched_epoch, end);
+            let (epoch, epoch_end) = self.end_of_epoch(&log, last_fetched_epoch, end);
             if epoch < 0 {
                 return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
             }
             if epoch < last_fetched_epoch || epoch_end < offset {
                 return ReadPart { diverging_epoch: Some((epoch, epoch_end)), ..frame };
             }
+        }
+        if offset > log.log_end_offset() && self.has_no_cut() {
+            return ReadPart { is_ahead_of_mirror: true, ..ReadPart::rejected(ErrorCode::OffsetNotAvailable) };
         }
         if offset > log.log_end_offset() || offset < self.visible_start(&log) {
             return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
@@ -764,14 +823,17 @@ impl Partition {
 
     /// Returns the largest leader epoch not above `leader_epoch`, and its end offset.
     pub(crate) fn epoch_end(&self, current_leader_epoch: i32, leader_epoch: i32) -> EpochEndResult {
-        let error = self.check_reader(current_leader_epoch, false);
+        let error = match self.check_reader(current_leader_epoch, false) {
+            // The cut can change until the partition is writable.
+            ErrorCode::None if self.is_copy() && !self.is_mirroring() => ErrorCode::OffsetNotAvailable,
+            error => error,
+        };
         if error != ErrorCode::None {
             return EpochEndResult { error, leader_epoch: -1, end_offset: -1 };
         }
         // Use the durable end: a new leader's committed end may be below offsets that the reader has already consumed.
-        let mut log = self.log.borrow_mut();
-        let end = log.durable_end_offset();
-        let (leader_epoch, end_offset) = log.epochs().end_of(leader_epoch, end);
+        let log = self.log.borrow();
+        let (leader_epoch, end_offset) = self.end_of_epoch(&log, leader_epoch, log.durable_end_offset());
         EpochEndResult { error, leader_epoch, end_offset }
     }
 

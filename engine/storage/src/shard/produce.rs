@@ -6,7 +6,7 @@
 
 mod appends;
 pub(super) mod backpressure;
-pub(super) mod internal;
+pub(super) mod mirrored;
 mod oversized;
 pub(super) mod prevalidation;
 pub(super) mod queue;

@@ -98,7 +98,10 @@ impl<'a> Decoder<'a> {
     }
 
     /// Returns the total number of array elements, at most `max`, that `decode` reads from `bytes`. Allocates nothing.
-    pub(super) fn count_elements(
+    ///
+    /// # Errors
+    /// Those of `decode`.
+    pub fn count_elements(
         bytes: &'a [u8],
         max: usize,
         decode: impl FnOnce(&mut Self) -> Decoded<()>,

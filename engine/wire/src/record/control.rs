@@ -5,6 +5,9 @@
 //! epoch i32. 78 bytes in all (Kafka's `MemoryRecords.withEndTransactionMarker`).
 //!
 //! A *revoking* marker is an abort marker whose record also has a header. Clients ignore that header.
+//!
+//! A *reset marker* is an abort marker of a producer id that is never issued. Clients skip it, and a partition forgets
+//! all its producers there.
 
 use thiserror::Error;
 
@@ -17,6 +20,9 @@ use super::record::{Malformed, Record, Records};
 pub const MARKER_SIZE: usize = 78;
 
 const VERSION: i16 = 0;
+
+/// The producer id of a reset marker.
+const RESET_PRODUCER_ID: i64 = i64::MAX;
 
 /// The key of the header that makes an abort marker a revoking one.
 const REVOKING_HEADER: &[u8] = b"corelog.revoked";
@@ -101,6 +107,19 @@ pub fn is_revoking_marker(batch: &BatchView<'_>) -> bool {
     let has_header = |record: Record<'_>| record.headers().any(|(key, _)| key == REVOKING_HEADER);
     matches!(control_record(batch), Ok((ControlRecordType::Abort, _)))
         && Records::new(batch.records_section(), 1).next().is_some_and(|record| record.is_ok_and(has_header))
+}
+
+/// Builds a reset marker of [`MARKER_SIZE`] bytes.
+pub fn reset_marker(timestamp: i64) -> Vec<u8> {
+    let producer_id = RESET_PRODUCER_ID;
+    let marker = EndTransactionMarker { committed: false, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
+    end_transaction_marker(&marker, timestamp)
+}
+
+/// Returns true if `batch` is a reset marker.
+#[inline]
+pub fn is_reset_marker(batch: &BatchView<'_>) -> bool {
+    batch.producer_id() == RESET_PRODUCER_ID && batch.attributes().is_control()
 }
 
 fn marker_with_headers(marker: &EndTransactionMarker, timestamp: i64, headers: &[(&[u8], Option<&[u8]>)]) -> Vec<u8> {

@@ -30,8 +30,8 @@ def corruption(how):
         elif how == "index":
             segment.with_suffix(".index").unlink()
         else:
-            for mirror in broker.data.glob("@journal/*/checkpoint-*-a"):
-                mirror.unlink()
+            for copy in broker.data.glob("@journal/*/checkpoint-*-a"):
+                copy.unlink()
         corrupted = {0} if how in ("gone", "truncated") else set()
         for incarnation in range(3):
             broker = c.again(broker)

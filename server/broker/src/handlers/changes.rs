@@ -202,6 +202,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::RestoreLeaders(_)
         | R::RestoreVote(..)
         | R::ChangeRemote(_)
+        | R::ChangeMirror(..)
+        | R::UpdateMirroredPartitions(_)
         | R::RestoreRemote(_)
         | R::MaintainPartitions
         | R::Operate(_)

@@ -490,7 +490,9 @@ impl<'a> InFlightFetch<'a> {
     /// Returns true if the fetch can complete without further waiting.
     fn is_satisfied(&self) -> bool {
         // As in Kafka, an unknown partition does not end the wait, because the client would retry immediately.
-        let has_error = |part: &PartitionFetch| part.id.is_ok() && part.result.error != ErrorCode::None;
+        let has_error = |part: &PartitionFetch| {
+            part.id.is_ok() && part.result.error != ErrorCode::None && !part.result.is_ahead_of_mirror
+        };
         let has_remote_records = |part: &PartitionFetch| part.result.is_remote && part.available_bytes > 0;
         let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent() || has_remote_records(part);
         let is_truncated = |part: &PartitionFetch| part.is_truncated(self.mode.read_committed);

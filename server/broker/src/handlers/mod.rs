@@ -21,6 +21,7 @@ pub mod lag;
 mod loggers;
 pub mod logs;
 pub mod metadata;
+pub mod mirrors;
 pub mod node_stats;
 pub mod offsets;
 pub mod operations;

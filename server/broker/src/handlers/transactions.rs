@@ -171,7 +171,11 @@ async fn add_to_transaction<'t>(
     let reject = |topic: &str, index| match () {
         // The offsets topic can only be added through AddOffsetsToTxn.
         () if add.from_client && is_internal(topic) => Some(ErrorCode::TopicAuthorizationFailed),
-        () if add.from_client => check_partition(broker, context, Operation::Write, &image, (topic, index)).err(),
+        () if add.from_client => {
+            let is_closed = || image.topic(topic).is_some_and(|topic| image.rejects_producers(topic, index));
+            let error = check_partition(broker, context, Operation::Write, &image, (topic, index)).err();
+            error.or_else(|| is_closed().then_some(ErrorCode::PolicyViolation))
+        }
         () if !exists(&image, topic, index) => Some(ErrorCode::UnknownTopicOrPartition),
         () => None,
     };

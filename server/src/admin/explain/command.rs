@@ -63,6 +63,16 @@ pub(crate) enum Command {
     AbortProducer(TopicPartition, i64),
     FindHanging(String),
     RemoteStatus,
+    MirrorStatus(String),
+    ResumeMirror(String),
+    /// Promotes one topic of a mirror, or all.
+    Promote(String, Option<String>),
+    CancelPromotion(String),
+    /// Makes one topic of a mirror writable without its source.
+    FailOver(String, String),
+    /// Deletes one topic of a mirror, so that it is copied again.
+    Resync(String, String),
+    UnsetReadOnly(String),
 }
 
 impl Command {
@@ -145,8 +155,21 @@ impl Command {
             Command::AbortProducer(id, producer) => parts!("txn abort"; "--partition" = id, "--producer-id" = producer),
             Command::RemoteStatus => parts!("remote status"),
             Command::FindHanging(topic) => parts!("txn list"; "--hanging" = "", "--topic" = topic),
+            Command::MirrorStatus(mirror) => parts!("mirror status", mirror),
+            Command::ResumeMirror(mirror) => parts!("mirror alter", mirror; "--resume" = ""),
+            Command::Promote(mirror, None) => parts!("mirror promote", mirror),
+            Command::Promote(mirror, Some(topic)) => parts!("mirror promote", mirror; "--topics" = pattern_of(topic)),
+            Command::CancelPromotion(mirror) => parts!("mirror promote", mirror; "--cancel" = ""),
+            Command::FailOver(mirror, topic) => parts!("mirror failover", mirror; "--topics" = pattern_of(topic)),
+            Command::Resync(mirror, topic) => parts!("mirror resync", mirror; "--topics" = pattern_of(topic)),
+            Command::UnsetReadOnly(topic) => parts!("topic alter", topic; "--unset" = "read.only"),
         }
     }
+}
+
+/// Returns the regular expression that matches only `topic`. The dot is the only special character in a topic's name.
+fn pattern_of(topic: &str) -> String {
+    topic.replace('.', "\\.")
 }
 
 impl Serialize for Command {

@@ -5,7 +5,7 @@ use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
-use super::{groups, nodes, partitions};
+use super::{groups, mirrors, nodes, partitions};
 use crate::admin::groups::GroupKind;
 use crate::admin::units::count;
 
@@ -15,7 +15,9 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
     let of_groups = || facts.groups.iter().flat_map(|group| groups::diagnose(facts, group));
     let mut findings = Vec::from_iter(nodes::no_quorum(facts));
     match subject {
-        Subject::Partition(_) | Subject::Topic(_) => findings.extend(of_partitions()),
+        Subject::Partition(_) | Subject::Topic(_) => {
+            findings.extend(of_partitions().into_iter().chain(mirrors::diagnose(facts, subject)));
+        }
         Subject::Group(_) => {
             let is_share =
                 facts.groups.iter().any(|it| it.current.as_ref().is_ok_and(|it| it.kind == GroupKind::Share));
@@ -28,18 +30,22 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
             let all = of_nodes.chain(of_partitions()).chain(of_groups()).chain(nodes::cluster_skew(facts));
             let has_quorum = findings.is_empty();
             findings.extend(all.filter(|it| !is_reported_elsewhere(it.cause, has_quorum)));
+            findings.extend(mirrors::diagnose(facts, subject));
         }
     }
     let has_notices = !findings.is_empty();
-    let is_serving = findings.iter().all(|it| it.severity == Severity::Notice || it.cause.is_of_clients());
+    let faults = || findings.iter().filter(|it| it.severity != Severity::Notice).map(|it| it.cause);
+    let is_serving = faults().all(|cause| cause.is_of_clients() || cause.is_of_mirrors());
+    let affected = match (faults().any(Cause::is_of_clients), faults().any(Cause::is_of_mirrors)) {
+        (true, true) => "groups, transactions and mirrors",
+        (false, true) => "mirrors",
+        (_, false) => "groups and transactions",
+    };
     let has_bad_counts = facts.counts.is_some_and(|counts| !counts.is_healthy());
     let mut explanation = Explanation::new(subject.clone(), findings, &facts.unknown, |problems| match problems {
         _ if has_bad_counts => describe_unhealthy(facts, subject, problems),
         1.. if is_serving && *subject == Subject::Cluster => {
-            format!(
-                "The nodes and partitions are healthy, but groups and transactions have {}.",
-                count(problems, "problem")
-            )
+            format!("The nodes and partitions are healthy, but {affected} have {}.", count(problems, "problem"))
         }
         0 if !facts.unknown.is_empty() => format!("No problem was found with {subject}, but some facts are missing."),
         0 if has_notices && *subject != Subject::Cluster => {

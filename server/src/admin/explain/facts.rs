@@ -7,6 +7,7 @@ use corelog_broker::stats::report::StorageFaults;
 use corelog_broker::stats::summary::PartitionCounts;
 use engine::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
 use engine::coordinator::{CoordinatorKind, partition_of};
+use engine::mirror::api::{MirrorStatus, TopicStatus};
 use serde::Serialize;
 
 use crate::admin::groups::GroupDescription;
@@ -47,6 +48,10 @@ pub(in crate::admin) struct Facts {
     /// The running operations.
     pub operations: Vec<OperationStatus>,
     pub balance: Option<BalanceReport>,
+    /// All mirrors for the cluster. For a topic or a partition, the mirror of which it is a copy.
+    pub mirrors: Vec<MirrorFacts>,
+    /// The topics of `partitions` that have `read.only=true`.
+    pub read_only_topics: BTreeSet<String>,
     /// The time between the earlier and the current state of replicas and groups.
     pub observed: Duration,
     pub thresholds: Thresholds,
@@ -167,6 +172,13 @@ pub(in crate::admin) struct GroupFacts {
     pub current: Result<GroupDescription, String>,
     /// The group [`Facts::observed`] ago.
     pub earlier: Option<GroupDescription>,
+}
+
+#[derive(Debug)]
+pub(in crate::admin) struct MirrorFacts {
+    pub status: MirrorStatus,
+    /// The topic of the subject. `None` if the subject is the cluster.
+    pub topic: Option<TopicStatus>,
 }
 
 impl PartitionFacts {

@@ -73,6 +73,8 @@ pub(crate) enum Cause {
     MemberStuck,
     NoMembers,
     LagRising,
+    MirrorStopped,
+    MirrorFailing,
 
     DiskNearlyFull,
     NodeDecommissioning,
@@ -91,12 +93,21 @@ pub(crate) enum Cause {
     LagFalling,
     UnassignedPartitions,
     IdleMembers,
+    MirrorPaused,
+    PromotionWaiting,
+    MirroredTopic,
+    ReadOnlyTopic,
 }
 
 impl Cause {
     /// Returns true for a problem of an application, which does not make the cluster itself unhealthy.
     pub(super) fn is_of_clients(self) -> bool {
         self == Cause::HangingTransaction || (Cause::LongTransaction..=Cause::LagRising).contains(&self)
+    }
+
+    /// Returns true for a problem of a mirror, which does not make the cluster itself unhealthy either.
+    pub(super) fn is_of_mirrors(self) -> bool {
+        matches!(self, Cause::MirrorStopped | Cause::MirrorFailing)
     }
 
     fn severity(self) -> Severity {

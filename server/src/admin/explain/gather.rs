@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use corelog_broker::stats::report::NodeStatsRequest;
 use engine::coordinator::CoordinatorKind;
+use engine::metadata::configs::topic_configs::READ_ONLY;
+use engine::mirror::api::{MirrorStatus, State, TopicStatus};
 use engine::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
 };
 
 use super::command::{Command, Subject};
-use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, PartitionFacts, Thresholds};
+use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, MirrorFacts, PartitionFacts, Thresholds};
 use super::finding::Explanation;
 use super::words::{join, nodes};
 use super::{diagnosis, groups, partitions, stopping};
@@ -37,6 +39,8 @@ const REPLICA_OBSERVATION: Duration = Duration::from_secs(2);
 const MAX_SEARCHED_POSITIONS: usize = 256;
 const MAX_SEARCH_POLLS: usize = 16;
 const SEARCH_POLL_BYTES: usize = 1 << 20;
+/// The limit on a request for the status of the mirrors. One broker has that status, and it may be down.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_ISR: &str = "min.insync.replicas";
 /// The topic configs that list throttled replicas, and the broker configs with the matching rates: first for leaders,
 /// then for followers.
@@ -112,6 +116,21 @@ impl AdminClient {
                 Err(AdminError::new(kind, format!("Cannot tell whether {} can stop. {missing}", nodes(ids))))
             }
         }
+    }
+
+    /// Returns the one of `mirrors` that has `topic` as a copy that is not writable yet, with the topic's status.
+    pub(crate) fn find_copy(
+        &self,
+        mirrors: Vec<MirrorStatus>,
+        topic: &str,
+    ) -> AdminResult<Option<(MirrorStatus, TopicStatus)>> {
+        let is_copy = |it: &TopicStatus| it.name == topic && it.partitions.iter().any(|it| it.state != State::Writable);
+        for mirror in mirrors.into_iter().filter(|it| !it.is_finished || it.partitions.sealing > 0) {
+            if let Some(found) = self.mirror_topics(&mirror.name)?.into_iter().find(is_copy) {
+                return Ok(Some((mirror, found)));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -287,6 +306,9 @@ impl<'c> Survey<'c> {
         }
         if self.facts.controller == Controller::Active && !matches!(subject, Subject::Group(_)) {
             self.read_operations();
+            if !matches!(subject, Subject::Node(_)) {
+                self.read_mirrors(topic.as_ref());
+            }
         }
         self.observe(subject, topic.as_ref());
         self.find_stable_positions();
@@ -356,11 +378,12 @@ impl<'c> Survey<'c> {
         self.facts.nodes.iter().filter(|(_, node)| node.is_reachable).map(|(id, _)| *id).collect()
     }
 
-    /// Reads `min.insync.replicas` of the selected partitions. Returns the topics' configs with their throttles.
+    /// Reads `min.insync.replicas` and `read.only` of the selected partitions. Returns the topics' configs with their
+    /// throttles.
     fn read_configs(&mut self) -> BTreeMap<String, Configs> {
         let names = Vec::from_iter(BTreeSet::from_iter(self.facts.partitions.keys().map(|id| id.topic.as_str())));
         let described =
-            self.admin.topic_configs(&names, Some(&[MIN_ISR, THROTTLED_REPLICAS[0], THROTTLED_REPLICAS[1]]));
+            self.admin.topic_configs(&names, Some(&[MIN_ISR, READ_ONLY, THROTTLED_REPLICAS[0], THROTTLED_REPLICAS[1]]));
         let (mut configs, mut failures) = (BTreeMap::new(), Vec::new());
         for (name, result) in self.note("The topic configs", described).into_iter().flatten() {
             match result {
@@ -374,6 +397,9 @@ impl<'c> Survey<'c> {
         for (id, state) in &mut self.facts.partitions {
             state.min_isr = configs.get(&id.topic).and_then(|it| value(it, MIN_ISR)?.parse().ok());
         }
+        let is_read_only = |it: &Configs| value(it, READ_ONLY).is_some_and(|it| it.trim().eq_ignore_ascii_case("true"));
+        let read_only = configs.iter().filter(|(_, configs)| is_read_only(configs));
+        self.facts.read_only_topics = read_only.map(|(name, _)| name.clone()).collect();
         configs
     }
 
@@ -490,6 +516,19 @@ impl<'c> Survey<'c> {
         for id in self.facts.balance.iter().flat_map(|it| &it.decommissioned) {
             self.facts.nodes.retain(|other, node| other != id || node.address.is_some() || node.is_voter);
         }
+    }
+
+    /// Reads all mirrors, or the one of which `topic` is a copy. Without a mirror, this takes one request.
+    fn read_mirrors(&mut self, topic: Option<&TopicInfo>) {
+        let admin = self.admin.with_timeout(MIRROR_TIMEOUT);
+        let mirrors = self.note("The mirrors", admin.mirrors()).unwrap_or_default();
+        self.facts.mirrors = match topic {
+            None => mirrors.into_iter().map(|status| MirrorFacts { status, topic: None }).collect(),
+            Some(topic) => {
+                let copy = self.note("The topics of the mirrors", admin.find_copy(mirrors, &topic.name)).flatten();
+                copy.into_iter().map(|(status, topic)| MirrorFacts { status, topic: Some(topic) }).collect()
+            }
+        };
     }
 
     fn read_transactions(&mut self) {

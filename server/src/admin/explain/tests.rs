@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use corelog_broker::stats::report::StorageFaults;
+use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
 
 use super::command::{Command, Subject};
-use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, NodeFacts, PartitionFacts, Thresholds};
+use super::facts::{
+    Controller, DirFacts, Facts, GroupFacts, LogFacts, MirrorFacts, NodeFacts, PartitionFacts, Thresholds,
+};
 use super::finding::{Cause, Explanation};
 use super::{diagnosis, stopping};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition};
@@ -333,6 +336,102 @@ fn transaction_markers_and_aborted_records_are_no_backlog() {
     assert_eq!(causes_with(0, &[]), [Cause::MemberStuck]);
     assert_eq!([causes_with(0, &[100]), causes_with(101, &[100])], [[]; 2]);
     assert_eq!(causes_with(102, &[100]), [Cause::OffsetsDeleted]);
+}
+
+/// Returns a cluster whose topic is a copy of the mirror `dr`, with one partition for each of `states`.
+fn mirrored(states: &[State]) -> Facts {
+    let stop = Stop { reason: StopReason::Diverged, detail: "the source has other records".into() };
+    let partition = |(partition, state): (i32, &State)| PartitionStatus {
+        partition,
+        state: *state,
+        end: None,
+        source_end: None,
+        lag_ms: None,
+        open_transactions: 0,
+        skipped_offsets: 0,
+        cut: None,
+        stop: (*state == State::Stopped).then(|| stop.clone()),
+        problem: None,
+    };
+    let partitions = Vec::from_iter((0..).zip(states).map(partition));
+    let amount = |state| states.iter().filter(|it| **it == state).count();
+    let mut status = MirrorStatus { name: "dr".into(), ..MirrorStatus::default() };
+    status.partitions.mirroring = amount(State::Mirroring);
+    status.partitions.promoting = amount(State::Promoting);
+    status.partitions.stopped = amount(State::Stopped);
+    status.promotion_wait = (status.partitions.promoting > 0).then(|| "the source accepts producers".into());
+    status.some_stopped =
+        partitions.iter().filter_map(|it| Some(("orders".into(), it.partition, it.stop.clone()?))).collect();
+    let topic = TopicStatus {
+        name: "orders".into(),
+        ignored_because: None,
+        is_read_only: false,
+        is_compacted: false,
+        partitions,
+    };
+    Facts { mirrors: vec![MirrorFacts { status, topic: Some(topic) }], ..cluster(states.len() as i32) }
+}
+
+fn of_topic(facts: &Facts) -> Explanation {
+    diagnosis::diagnose(facts, &Subject::Topic("orders".into()))
+}
+
+#[test]
+fn a_stopped_partition_has_its_cause_and_two_remedies() {
+    let facts = mirrored(&[State::Mirroring, State::Stopped, State::Stopped]);
+    let of_cluster = diagnosis::diagnose(&facts, &Subject::Cluster);
+    assert_eq!(of_cluster.summary, "The nodes and partitions are healthy, but mirrors have 1 problem.");
+    for explanation in [of_cluster, of_topic(&facts)] {
+        let finding = &explanation.findings[0];
+        assert_eq!((finding.cause, explanation.healthy), (Cause::MirrorStopped, false));
+        assert_eq!(finding.partitions, [id(1), id(2)]);
+        assert_eq!(finding.details[0], "The source has other records.");
+        let commands = Vec::from_iter(finding.next.iter().filter_map(|step| step.command.clone()));
+        let remedies = [Command::FailOver, Command::Resync].map(|command| command("dr".into(), "orders".into()));
+        assert_eq!(commands, remedies);
+    }
+    assert_eq!(causes(&of_partition(&facts)), [Cause::MirroredTopic]);
+}
+
+#[test]
+fn a_remedy_selects_no_similar_topic() {
+    assert_eq!(Command::Resync("dr".into(), "a.b".into()).line(&[]), r"corelog mirror resync dr --topics 'a\.b'");
+}
+
+#[test]
+fn stopped_partitions_beyond_the_list_are_counted() {
+    let mut facts = mirrored(&[State::Stopped]);
+    facts.mirrors[0].status.partitions.stopped = 500;
+    let finding = &diagnosis::diagnose(&facts, &Subject::Cluster).findings[0];
+    assert_eq!(finding.details.last().unwrap(), "The mirror has 500 stopped partitions in all.");
+}
+
+#[test]
+fn the_problems_of_a_mirror_are_a_fault_unless_it_is_paused() {
+    for (is_paused, cause) in [(false, Cause::MirrorFailing), (true, Cause::MirrorPaused)] {
+        let mut facts = mirrored(&[State::Mirroring]);
+        facts.mirrors[0].status.problems = vec!["the source refuses connections".into()];
+        facts.mirrors[0].status.settings.is_paused = is_paused;
+        for explanation in [diagnosis::diagnose(&facts, &Subject::Cluster), of_topic(&facts)] {
+            assert_eq!((causes(&explanation), explanation.healthy), (vec![cause, Cause::MirroredTopic], is_paused));
+            assert_eq!(explanation.findings[0].details, ["Problem: the source refuses connections."]);
+        }
+    }
+}
+
+#[test]
+fn a_topic_that_rejects_producers_on_purpose_has_no_fault() {
+    for (facts, expected) in [
+        (mirrored(&[State::Mirroring]), &[Cause::MirroredTopic][..]),
+        (mirrored(&[State::Promoting]), &[Cause::PromotionWaiting]),
+        (mirrored(&[State::Sealing]), &[Cause::MirroredTopic]),
+        (mirrored(&[State::Writable]), &[]),
+        (Facts { read_only_topics: ["orders".to_owned()].into(), ..cluster(1) }, &[Cause::ReadOnlyTopic]),
+    ] {
+        for explanation in [of_topic(&facts), of_partition(&facts)] {
+            assert_eq!((&causes(&explanation)[..], explanation.healthy), (expected, true));
+        }
+    }
 }
 
 #[test]

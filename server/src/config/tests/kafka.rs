@@ -77,7 +77,7 @@ fn settings_that_would_weaken_membership_are_refused() {
     read(&[], &format!("{auto_join}node.id=2")).expect("an initial voter has nothing to join");
     assert!(read(&[], &format!("{auto_join}node.id=3")).unwrap().cluster.unwrap().joins_voters);
     let migrating = format!("{controller}node.id=1\nzookeeper.metadata.migration.enable=true");
-    assert!(read(&[], &migrating).unwrap_err().contains("MirrorMaker"));
+    assert!(read(&[], &migrating).unwrap_err().contains("corelog mirror"));
 }
 
 #[test]

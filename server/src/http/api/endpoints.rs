@@ -6,7 +6,7 @@ use corelog_broker::stats::summary::Event;
 
 use super::call::Call;
 use super::endpoint::{Effect, Endpoint, NoQuery};
-use super::{cluster, groups, operations, records, security, session, topics};
+use super::{cluster, groups, mirrors, operations, records, security, session, topics};
 use crate::gateway::callers::Workload;
 use crate::http::problem::ApiResult;
 
@@ -114,6 +114,13 @@ pub(super) fn all() -> Vec<Endpoint> {
         E::new(M::PATCH, "/groups/{group}/offsets", groups::set_offsets)
             .about("Commit the offsets of a preview. Fails if the group has members, or has committed since. Needs \
                     Read on the group and the topics."),
+
+        E::new(M::GET, "/mirrors", mirrors::list)
+            .about("List the mirrors, by name. Needs Describe on the cluster."),
+        E::new(M::GET, "/mirrors/{mirror}", mirrors::get)
+            .about("Describe a mirror. Needs Describe on the cluster."),
+        E::new(M::GET, "/mirrors/{mirror}/topics", mirrors::topics)
+            .about("List the topics that a mirror has or ignores, by name. Needs Describe on the cluster."),
 
         E::new(M::GET, "/clients", cluster::clients)
             .about("List the client connections, those with the most bytes first. Needs Describe on the cluster."),

@@ -56,12 +56,15 @@ pub(super) struct Group {
     assignor: String,
     /// Null without lag, or until the coordinator has observed the group for ten seconds.
     trend: Option<LagTrend>,
+    /// Why a streams group is in the state `NotReady`, as a sentence.
+    not_ready_reason: Option<String>,
 }
 
 pub(super) fn get(call: &Call, _: NoQuery, (): ()) -> ApiResult<Group> {
     let group = call.admin().describe_group(call.name("group"))?;
     let (coordinator, assignor, trend) = (group.coordinator, group.assignor.clone(), group.trend);
-    Ok(Group { summary: group.into_summary(), coordinator, assignor, trend })
+    let not_ready_reason = group.not_ready_reason.clone();
+    Ok(Group { summary: group.into_summary(), coordinator, assignor, trend, not_ready_reason })
 }
 
 pub(super) fn delete(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {

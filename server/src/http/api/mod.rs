@@ -12,6 +12,7 @@ mod cluster;
 mod endpoint;
 mod endpoints;
 mod groups;
+mod mirrors;
 #[cfg(test)]
 mod openapi;
 mod operations;

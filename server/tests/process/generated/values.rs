@@ -400,6 +400,26 @@ impl<'a> Values<'a> {
                     { "events": { "after_ms": 0 } },
                 ])
             }
+            ApiKey::CorelogMirrors => {
+                let settings = json!({ "topics": text, "groups": group, "copies_acls": true, "is_paused": false });
+                let digests =
+                    json!({ "topic": topic, "partition": 0, "of_source": false, "offset": 0, "of_records": true });
+                let of_mirror = |action: Value| json!({ "mirror": ["mirror", action] });
+                json!([
+                    "status",
+                    { "cuts": topic },
+                    { "mirror": [text, "cancel_promotion"] },
+                    of_mirror(json!({ "topics": [topic, 0] })),
+                    of_mirror(json!({ "digests": digests })),
+                    of_mirror(json!({ "create": { "settings": settings, "is_dry_run": false } })),
+                    of_mirror(json!({ "alter": { "before": settings, "after": settings, "retries": true } })),
+                    of_mirror(json!({ "delete": { "deletes_topics": true } })),
+                    of_mirror(json!({ "promote": { "topics": topics, "needs_fence": false } })),
+                    of_mirror(json!({ "failover": topics })),
+                    of_mirror(json!({ "resync": { "topics": topics, "is_dry_run": false } })),
+                    of_mirror(json!({ "attach": { "topics": topics, "is_dry_run": false } })),
+                ])
+            }
             api => panic!("the generator has no bodies for {api:?}; add them here"),
         };
         self.rng.pick(choices.as_array().expect("the choices are an array")).clone()

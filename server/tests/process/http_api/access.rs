@@ -3,8 +3,10 @@
 use std::fs;
 use std::net::SocketAddr;
 
+use engine::mirror::api::{Action, MirrorRequest, MirrorSettings};
 use engine::protocol::messages::add_partitions_to_txn::AddPartitionsToTxnTopic;
 use engine::protocol::messages::alter_client_quotas::{OpData, RequestEntityData, RequestEntryData};
+use engine::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
 use engine::protocol::messages::join_group::JoinGroupRequestProtocol;
 use engine::protocol::messages::sync_group::SyncGroupRequestAssignment;
 use engine::protocol::messages::*;
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::cases::{self, Access, Case};
 use super::client::{Http, Reply};
-use super::{COORDINATOR_PROPERTIES, PASSWORD, column, http_address, secure_properties, start_secure};
+use super::{COORDINATOR_PROPERTIES, PASSWORD, column, http_address, secure_properties, start_open, start_secure};
 use crate::broker::{Folder, await_some};
 use crate::client::Client;
 use crate::cluster::Cluster;
@@ -111,6 +113,13 @@ impl Kafka {
             AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false };
         self.succeed(&request, 1, |it| (it.entries[0].error_code, ()));
     }
+
+    fn create_mirror(&mut self, name: &str, topics: &str) {
+        let settings = MirrorSettings { topics: topics.to_owned(), ..MirrorSettings::default() };
+        let request = MirrorRequest::Mirror(name.to_owned(), Action::Create { settings, is_dry_run: false });
+        let body = serde_json::to_vec(&request).expect("the request is serializable").into();
+        self.succeed(&CorelogMirrorsRequest { body }, 0, |it| (it.error_code, ()));
+    }
 }
 
 /// Creates one resource of each kind. Returns the connection of the group's member.
@@ -189,6 +198,7 @@ fn start_cluster(name: u8, files: &Folder) -> Cluster {
             ["--config", &path("server.properties")],
             ["--tls-cert", &path(&format!("node-{}.pem", address.ip()))],
             ["--tls-ca", &path("ca.pem")],
+            ["--mirror-dir", &path("")],
             ["--audit-log", &path(&format!("audit-{number}"))],
         ];
         cluster.start(number, flags.as_flattened());
@@ -235,6 +245,12 @@ fn no_endpoint_reveals_or_changes_a_resource_without_an_acl() {
     let leaders = column(&admin.all_pages("topics/secret-topic/partitions?limit=9"), "leader");
     assert!(leaders[0].as_i64() > Some(0), "{leaders}");
     assert!(admin.get("groups/secret-group-idle").json()["coordinator"].as_i64() > Some(0));
+
+    // The pattern matches no topic, because a copy on all three nodes would prevent the decommission.
+    let source_folder = Folder::new("http-access-source");
+    let (source, _) = start_open(&source_folder);
+    write_file(&files, "secret-mirror.properties", &format!("bootstrap.servers={}\n", source.address));
+    Kafka::connect(cluster.client_address(0)).create_mirror("secret-mirror", "secret-pattern");
 
     // The throttle keeps this operation running.
     admin.post("topics", json!({ "name": "secret-moving", "partitions": 1, "replicas": 1 })).expect(201);

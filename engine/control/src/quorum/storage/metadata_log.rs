@@ -1,11 +1,11 @@
-//! The metadata log: an ordered sequence of opaque record batches, stored in two mirrored files.
+//! The metadata log: an ordered sequence of opaque record batches, stored in two identical files.
 //!
-//! The log is small and everything depends on it, so an append completes only when it is durable in both mirrors. One
+//! The log is small and everything depends on it, so an append completes only when it is durable in both copies. One
 //! corrupt byte or one lost file therefore loses nothing. When the log has grown, compaction replaces it with a
 //! snapshot, which starts the next generation.
 //!
-//! The mirrors are `log-a` and `log-b`; replacements are written as `log-a.new` and `log-b.new`. Both new files are
-//! made durable, then `log-a` is replaced, then `log-b`, and only then do appends resume. If a crash leaves mirrors of
+//! The copies are `log-a` and `log-b`; replacements are written as `log-a.new` and `log-b.new`. Both new files are
+//! made durable, then `log-a` is replaced, then `log-b`, and only then do appends resume. If a crash leaves copies of
 //! different generations, each of them is complete.
 //!
 //! Invariant: the files with final names hold every acknowledged record at all times, including during compaction and
@@ -26,7 +26,7 @@ use thiserror::Error;
 
 pub(crate) use frame::Batch;
 use frame::{ChainLink, FRAMES_START, FileHeader, MAX_PAYLOAD_BYTES};
-use recovery::{MergedLog, MirrorContents};
+use recovery::{CopyContents, MergedLog};
 
 use crate::io::buffer::{BLOCK, Buffer, round_up};
 use crate::io::fault::{DiskFault, retry_on_exhaustion};
@@ -152,9 +152,9 @@ impl MetadataLog {
         Ok(io.read_dir(directory).await?.iter().any(|entry| NAMES.contains(&entry.name.as_str())))
     }
 
-    /// Returns the size in bytes of the larger of the metadata log's two mirrored files. An inaccessible file counts as
-    /// empty. This is the disk space needed to rebuild one file from the other.
-    pub async fn max_mirror_bytes(io: &Io, directory: &Path) -> u64 {
+    /// Returns the size in bytes of the larger of the metadata log's two copies. An inaccessible file counts as empty.
+    /// This is the disk space needed to rebuild one file from the other.
+    pub async fn max_copy_bytes(io: &Io, directory: &Path) -> u64 {
         let mut max = 0;
         for name in NAMES {
             let len = async { io.open(&directory.join(name), OpenMode::Read).await?.len().await };
@@ -197,9 +197,9 @@ impl MetadataLog {
         let finals = [read_unlocked(io, directory, NAMES[0]).await?, read_unlocked(io, directory, NAMES[1]).await?];
         let pending =
             [read_unlocked(io, directory, NEW_NAMES[0]).await?, read_unlocked(io, directory, NEW_NAMES[1]).await?];
-        let (_, merged) = merge_mirrors(directory, &finals, &pending)?;
-        // A mirror that ends in a torn append counts as intact.
-        let is_intact = |copy: &Option<(File, MirrorContents)>| {
+        let (_, merged) = merge_copies(directory, &finals, &pending)?;
+        // A copy that ends in a torn append counts as intact.
+        let is_intact = |copy: &Option<(File, CopyContents)>| {
             copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content))
         };
         let corrupt = NAMES.iter().zip(&finals).filter(|(_, copy)| !is_intact(copy)).map(|(name, _)| *name).collect();
@@ -218,13 +218,13 @@ impl MetadataLog {
     async fn recover(
         io: &Io,
         directory: &Path,
-        finals: [Option<(File, MirrorContents)>; 2],
+        finals: [Option<(File, CopyContents)>; 2],
     ) -> Result<(MetadataLog, Recovered), MetadataLogError> {
         let pending = [read(io, directory, NEW_NAMES[0]).await?, read(io, directory, NEW_NAMES[1]).await?];
-        let (header, merged) = merge_mirrors(directory, &finals, &pending)?;
+        let (header, merged) = merge_copies(directory, &finals, &pending)?;
         drop(pending);
         let mut recovered = Recovered { batches: Vec::new(), repairs: Vec::new(), was_repaired: false };
-        // A rewritten mirror keeps its preallocated size, because a full disk could not provide it later.
+        // A rewritten copy keeps its preallocated size, because a full disk could not provide it later.
         let capacity = finals.iter().flatten().map(|(_, copy)| copy.bytes.len() as u64).max().unwrap_or(0);
         let [a, b] = finals;
         let files = [
@@ -272,7 +272,7 @@ impl MetadataLog {
         self.failed
     }
 
-    /// Appends a batch of `count` records and waits until it is durable in both mirrors. Returns the index of its last
+    /// Appends a batch of `count` records and waits until it is durable in both copies. Returns the index of its last
     /// record.
     ///
     /// # Errors
@@ -311,8 +311,8 @@ impl MetadataLog {
     /// Durably writes to one of the log's two copies, retrying while disk space or another resource is exhausted.
     /// Giving up is unsafe: the other copy may already hold this batch, and the next batch would be written at the same
     /// position.
-    async fn write(&self, mirror: &File, bytes: Bytes) -> io::Result<()> {
-        mirror.write_durable_retrying(&self.io, self.position, bytes).await
+    async fn write(&self, file: &File, bytes: Bytes) -> io::Result<()> {
+        file.write_durable_retrying(&self.io, self.position, bytes).await
     }
 
     /// Fails if a write has failed, or if either of the log's two files has been unlinked. Data written to such a file
@@ -426,15 +426,15 @@ impl MetadataLog {
     }
 }
 
-/// Recovers the metadata log by combining the intact parts of its mirrored files.
+/// Recovers the metadata log by combining the intact parts of its two copies.
 ///
 /// `finals` are the two regular files. `pending` are their `.new` replacements, which remain if a crash interrupted a
 /// rewrite of the log. The newest header in `finals` identifies the current version of the log, and every file with
 /// that header is used.
-fn merge_mirrors(
+fn merge_copies(
     directory: &Path,
-    finals: &[Option<(File, MirrorContents)>; 2],
-    pending: &[Option<(File, MirrorContents)>; 2],
+    finals: &[Option<(File, CopyContents)>; 2],
+    pending: &[Option<(File, CopyContents)>; 2],
 ) -> Result<(FileHeader, MergedLog), MetadataLogError> {
     let mut formats = finals.iter().flatten().filter_map(|(_, copy)| FileHeader::format_of(&copy.bytes));
     let checked = formats.try_for_each(OtherFormat::check);
@@ -444,7 +444,7 @@ fn merge_mirrors(
     let header = newest.or_else(|| first_generation_header(finals, pending));
     let header = header.ok_or_else(|| MetadataLogError::NoHeader(directory.to_owned()))?;
     let all = finals.iter().chain(pending).flatten().map(|(_, copy)| copy);
-    let copies: Vec<&MirrorContents> = all.filter(|copy| copy.header() == Some(header)).collect();
+    let copies: Vec<&CopyContents> = all.filter(|copy| copy.header() == Some(header)).collect();
     let merged = recovery::recover(&header, &copies)?;
     Ok((header, merged))
 }
@@ -452,12 +452,12 @@ fn merge_mirrors(
 /// Returns the header of a `.new` file left by a crash while the metadata log was first created, or `None` if there is
 /// none.
 ///
-/// The log's two mirrored files are created with a `.new` suffix and then renamed one by one. After a crash between the
-/// renames, recovery falls back on this header if the renamed file is corrupt. That is safe because no record had been
+/// The log's two files are created with a `.new` suffix and then renamed one by one. After a crash between the renames,
+/// recovery falls back on this header if the renamed file is corrupt. That is safe because no record had been
 /// acknowledged yet.
 fn first_generation_header(
-    finals: &[Option<(File, MirrorContents)>; 2],
-    pending: &[Option<(File, MirrorContents)>; 2],
+    finals: &[Option<(File, CopyContents)>; 2],
+    pending: &[Option<(File, CopyContents)>; 2],
 ) -> Option<FileHeader> {
     let waiting = finals.iter().zip(pending).filter(|(named, _)| named.is_none()).find_map(|(_, new)| new.as_ref());
     waiting.and_then(|(_, copy)| copy.header()).filter(|header| header.generation == 1)
@@ -483,7 +483,7 @@ async fn remove(io: &Io, path: &Path) -> Result<(), MetadataLogError> {
 ///
 /// The lock ensures that the file cannot change after it is read: even a killed process holds its lock until its
 /// pending writes complete.
-async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
+async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, CopyContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::ReadWrite).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -494,13 +494,13 @@ async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Mir
     Ok(Some((file, copy)))
 }
 
-/// Reads one of the metadata log's two mirrored files. Returns `None` if it does not exist. Unlike [`read`], opens the
-/// file read-only and does not lock it.
+/// Reads one of the metadata log's two copies. Returns `None` if it does not exist. Unlike [`read`], opens the file
+/// read-only and does not lock it.
 async fn read_unlocked(
     io: &Io,
     directory: &Path,
     name: &str,
-) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
+) -> Result<Option<(File, CopyContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::Read).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -510,9 +510,9 @@ async fn read_unlocked(
     Ok(Some((file, copy)))
 }
 
-async fn read_all(io: &Io, file: &File) -> io::Result<MirrorContents> {
+async fn read_all(io: &Io, file: &File) -> io::Result<CopyContents> {
     let length = file.len().await? as usize;
-    let mut copy = MirrorContents { bytes: Vec::with_capacity(round_up(length)), unreadable_to: 0 };
+    let mut copy = CopyContents { bytes: Vec::with_capacity(round_up(length)), unreadable_to: 0 };
     while copy.bytes.len() < length {
         read_chunk(io, file, length, &mut copy).await?;
     }
@@ -522,7 +522,7 @@ async fn read_all(io: &Io, file: &File) -> io::Result<MirrorContents> {
 
 /// Reads the next chunk of `file` into `copy`, with zeros for unreadable blocks. Resource exhaustion is retried and
 /// does not mark blocks unreadable.
-async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut MirrorContents) -> io::Result<()> {
+async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut CopyContents) -> io::Result<()> {
     let start = copy.bytes.len();
     let end = round_up(length).min(start + CHUNK_BYTES);
     let read = async || file.read_skipping_bad_blocks(io, start as u64, end - start).await;
@@ -585,8 +585,8 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
     Ok([write_new(io, directory, 0, content, 0).await?, write_new(io, directory, 1, content, 0).await?])
 }
 
-/// Completes a compaction of the metadata log, which replaces the log's two mirrored files by renaming new files over
-/// them. The caller has done the first rename. This function does the second and makes both durable.
+/// Completes a compaction of the metadata log, which replaces the log's two files by renaming new files over them. The
+/// caller has done the first rename. This function does the second and makes both durable.
 ///
 /// The first rename cannot be undone, so this retries instead of failing when disk space, file descriptors or memory
 /// run out.
@@ -605,7 +605,7 @@ async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2],
     Ok(files)
 }
 
-/// Ensures that one of the metadata log's two mirrored files durably holds the recovered contents, `merged`.
+/// Ensures that one of the metadata log's two copies durably holds the recovered contents, `merged`.
 ///
 /// A file that is missing or differs is replaced. A file that already matches is only synced, because its data may not
 /// have reached stable storage before the restart.
@@ -613,7 +613,7 @@ async fn repair(
     io: &Io,
     directory: &Path,
     (which, capacity): (usize, u64),
-    found: Option<(File, MirrorContents)>,
+    found: Option<(File, CopyContents)>,
     merged: &MergedLog,
     recovered: &mut Recovered,
 ) -> Result<File, MetadataLogError> {
@@ -629,11 +629,11 @@ async fn repair(
         }
         Some(_) => {
             recovered.was_repaired = true;
-            format!("metadata log file {name} was corrupt, outdated or incomplete, and was rebuilt from its mirror")
+            format!("metadata log file {name} was corrupt, outdated or incomplete, and was rebuilt from the other copy")
         }
         None => {
             recovered.was_repaired = true;
-            format!("metadata log file {name} was missing, and was rebuilt from its mirror")
+            format!("metadata log file {name} was missing, and was rebuilt from the other copy")
         }
     };
     recovered.repairs.push(description);

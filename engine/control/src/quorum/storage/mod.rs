@@ -1,6 +1,6 @@
 //! The durable state of the controller quorum.
 //!
-//! [`metadata_log`] is an append-only log of opaque batches, kept in two mirrored files. `raft_log` stores Raft's
+//! [`metadata_log`] is an append-only log of opaque batches, kept in two identical files. `raft_log` stores Raft's
 //! entries and vote there. Neither module uses the journal or the segments of partition logs.
 
 pub mod metadata_log;

@@ -103,7 +103,9 @@ impl GroupCoordinator {
                     Some(Group::Streams(group)) => Some(group),
                     _ => None,
                 };
-                return GROWTH_BYTES + super::streams::max_growth(group, request, context.topics) + self.group_bytes(id);
+                return GROWTH_BYTES
+                    + super::streams::max_growth(group, request, context.topics)
+                    + self.group_bytes(id);
             }
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
@@ -143,6 +145,7 @@ impl GroupCoordinator {
                         Some(request.group_id.to_string())
                     }
                     GroupRequest::CommitInTransaction { request, .. } => Some(request.group_id.to_string()),
+                    GroupRequest::MirrorOffsets(request) => Some(request.group.clone()),
                     _ => None,
                 };
                 let id = id.filter(|id| !self.group_usage.contains_key(id));
@@ -184,6 +187,7 @@ impl GroupCoordinator {
                 self.groups.contains_key(&*request.group_id)
             }
             GroupRequest::CommitInTransaction { request, .. } => self.groups.contains_key(&*request.group_id),
+            GroupRequest::MirrorOffsets(request) => self.groups.contains_key(&request.group),
             _ => true,
         }
     }

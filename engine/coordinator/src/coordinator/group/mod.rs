@@ -32,6 +32,7 @@ pub mod consumer;
 pub mod interval;
 mod membership;
 mod memory;
+pub mod mirrored;
 mod offset_requests;
 pub mod positions;
 mod read_only;
@@ -152,6 +153,8 @@ pub enum GroupRequest {
     /// Commits offsets from a backup, for the partitions in which the group has none. The group may have members. The
     /// reply is that of an OffsetCommit.
     RestoreOffsets(OffsetCommitRequest<'static>),
+    /// Stores offsets that a mirror has copied.
+    MirrorOffsets(Box<mirrored::MirroredOffsets>),
     /// TxnOffsetCommit. The caller has checked that the transaction is open and that the topics exist.
     CommitInTransaction {
         /// The decoded request.
@@ -226,6 +229,11 @@ pub enum GroupRequest {
 /// The reply to the `GroupRequest` variant of the same name.
 #[derive(Debug, Clone, PartialEq)]
 pub enum GroupReply {
+    /// The reply to [`GroupRequest::MirrorOffsets`].
+    MirrorOffsets {
+        /// True if the group has members or commits of its own, so that some offsets were left out.
+        is_in_use: bool,
+    },
     /// The JoinGroup response.
     Join(JoinGroupResponse<'static>),
     /// The SyncGroup response.
@@ -398,6 +406,10 @@ impl GroupCoordinator {
                 if let Some(reply) = self.restore_offsets(context, &mut step, request) {
                     step.reply(ticket, reply);
                 }
+            }
+            GroupRequest::MirrorOffsets(request) => {
+                let reply = self.mirror_offsets(context, &mut step, &request);
+                step.reply(ticket, reply);
             }
             GroupRequest::CommitInTransaction { request, version } => {
                 let reply = self.commit_in_transaction(context, &mut step, &request, version);
@@ -683,6 +695,10 @@ impl GroupCoordinator {
         let mut cx = GroupContext { context, config: &self.config, step };
         let group = match self.groups.get_mut(id) {
             Some(Group::Consumer(_) | Group::Share(_) | Group::Streams(_)) => return Ok(()),
+            // A running member of the source's group has followed its address. Only this error makes it join again.
+            Some(Group::Classic(_)) if request.member_epoch > 0 && self.offsets.is_mirrored(id) => {
+                return Err(GroupError(ErrorCode::UnknownMemberId, format!("The group {id} has moved here.")));
+            }
             _ if request.member_epoch != 0 => {
                 return Err(GroupError(ErrorCode::GroupIdNotFound, format!("Consumer group {id} not found.")));
             }

@@ -259,6 +259,7 @@ impl GroupCoordinator {
                 metadata: requested.metadata.to_owned(),
                 commit_timestamp: context.wall_clock_ms,
                 expire_timestamp,
+                mirror_version: None,
             };
             self.offsets.commit(plan.group, topic, partition, committed, producer, step);
         }
@@ -266,7 +267,7 @@ impl GroupCoordinator {
     }
 
     /// Creates a group without members for a client that commits offsets without joining (negative generation).
-    fn create_simple_group(
+    pub(super) fn create_simple_group(
         &mut self,
         id: &str,
         generation: i32,
@@ -490,6 +491,8 @@ impl GroupCoordinator {
                 None => Some(committed.commit_timestamp),
             };
             match committed.expire_timestamp {
+                // The source's group may stay idle for as long as its cluster allows.
+                _ if committed.mirror_version.is_some() => false,
                 Some(expires) => start.is_some() && now_ms >= expires,
                 None => start.is_some_and(|start| now_ms.saturating_sub(start) >= retention_ms),
             }

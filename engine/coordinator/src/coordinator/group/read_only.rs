@@ -46,6 +46,7 @@ impl GroupRequest {
             GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => WriteScope::Group(group),
             GroupRequest::Commit { .. }
             | GroupRequest::RestoreOffsets(_)
+            | GroupRequest::MirrorOffsets(_)
             | GroupRequest::CommitInTransaction { .. }
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::Delete(_)

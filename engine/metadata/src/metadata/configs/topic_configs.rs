@@ -1,7 +1,8 @@
 //! Topic config definitions and validation.
 //!
-//! The table is that of Kafka 4.4's `LogConfig.java`, with Corelog's `DURABILITY` and [`RETENTION_TIME`]. One row
-//! holds everything about a config: its description, its constraint, its broker-wide default and its typed field.
+//! The table is that of Kafka 4.4's `LogConfig.java`, with Corelog's `DURABILITY`, [`READ_ONLY`] and
+//! [`RETENTION_TIME`]. One row holds everything about a config: its description, its constraint, its broker-wide
+//! default and its typed field.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,6 +14,9 @@ use crate::record::Codec;
 /// The config that sets when produce requests are acknowledged: `flushed` once the records are on stable storage,
 /// `relaxed` before that.
 pub(crate) const DURABILITY: &str = "durability";
+
+/// The config with which a topic rejects producers.
+pub const READ_ONLY: &str = "read.only";
 
 /// The config that sets how retention measures a record's age: `received` from its arrival at the broker, `record` from
 /// its timestamp.
@@ -216,6 +220,9 @@ topic_configs! {
     supported("min.insync.replicas", T::Int, "1", V::AtLeast(1), define_broker_default("min.insync.replicas")),
     /// Whether new segment files are preallocated.
     ignored("preallocate", T::Boolean, "false", V::Any, from!["log.preallocate"]),
+    /// Whether the topic rejects producers with POLICY_VIOLATION. Open transactions still end. Set this on the source
+    /// of a mirror before you promote the mirror.
+    supported(READ_ONLY, T::Boolean, "false", V::Any, from![]) => is_read_only: bool,
     /// The bytes of newer records after which a sealed segment is uploaded, unless remote.copy.lag.ms passes first. 0
     /// uploads at once, and -1 means local.retention.bytes.
     supported("remote.copy.lag.bytes", T::Long, "-1", V::AtLeast(-1),
@@ -358,6 +365,11 @@ pub fn check_each(settings: &BTreeMap<String, String>) -> Result<(), String> {
 /// Returns true if a topic with these configs of its own has `remote.storage.enable=true`.
 pub fn is_tiered(settings: &BTreeMap<String, String>) -> bool {
     settings.get("remote.storage.enable").is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+}
+
+/// Returns true if a topic with the overrides `settings` has `read.only`.
+pub fn is_read_only(settings: &BTreeMap<String, String>) -> bool {
+    settings.get(READ_ONLY).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
 fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), String> {

@@ -566,6 +566,9 @@ impl<'a> CompactionPass<'a> {
         let clean = if batch.record_count() == 0 {
             // An earlier pass already emptied this batch.
             if is_last_of_producer { CleanedBatch::Whole } else { CleanedBatch::Nothing }
+        } else if crate::record::control::is_reset_marker(batch) {
+            // A replica that missed it would keep the producers of another cluster (mirroring M17).
+            CleanedBatch::Whole
         } else if batch.attributes().is_control() {
             self.clean_marker(batch).await?
         } else {

@@ -351,8 +351,9 @@ impl Log {
 
     /// Updates producer and transaction state for a batch appended at `base_offset`.
     fn update_producer_state(&mut self, batch: &BatchView<'_>, base_offset: i64) {
-        if batch.attributes().is_control() {
-            self.append_times.record_marker(base_offset);
+        // A mirror also appends fillers, and batches that its source has compacted.
+        if batch.attributes().is_control() || batch.record_count() <= batch.last_offset_delta() {
+            self.append_times.record_marker(base_offset + i64::from(batch.last_offset_delta()));
         }
         if let Some(ended) = self.producers.apply(batch, base_offset) {
             self.ending.push_back(ended);

@@ -248,6 +248,8 @@ impl ProducerChanges {
         let mut open = BTreeSet::new();
         let is_plausible = |(id, producer): (&i64, &Arc<Producer>)| {
             *id >= 0
+                // A marker of the highest id is a reset marker, which cannot end a transaction.
+                && (*id < i64::MAX || producer.open_since.is_none())
                 && (-1..end).contains(&producer.last_offset)
                 && producer.open_since.is_none_or(|first| is_range(first, producer.last_offset) && open.insert(first))
                 && producer.batches().iter().all(|batch| is_range(batch.base_offset, batch.last_offset))

@@ -11,6 +11,9 @@
 //! only in the write-ahead journal, so a producer can have two states: one as of the log end, and one as of the last
 //! batch written to a segment. Checkpoints store the latter.
 //!
+//! At a reset marker, the partition forgets all producers (mirroring M17). A producer's entry then stays as a
+//! placeholder until the marker is drained, because a checkpoint before that must still have the older state.
+//!
 //! Invariant: a producer is not evicted while a replay of those newest batches could need it to determine which records
 //! were aborted.
 
@@ -26,7 +29,7 @@ use super::changes::{Producer, ProducerChanges};
 use crate::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::{EndTransactionMarker, is_revoking_marker, parse_marker};
+use crate::record::control::{EndTransactionMarker, is_reset_marker, is_revoking_marker, parse_marker};
 
 /// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +126,8 @@ struct Slot {
     /// The offset of the producer's latest abort marker, if that marker has not been written to a segment file yet.
     /// Otherwise `None`.
     aborted_at: Option<i64>,
+    /// True if the producer has no batch after the last reset marker. `newest` is then empty.
+    is_forgotten: bool,
     saved: CheckpointStatus,
     lru_handle: LruHandle,
 }
@@ -172,11 +177,17 @@ impl ProducerTable {
     }
 
     fn newest(&self, producer_id: i64) -> Option<&Producer> {
-        self.slots.get(&producer_id).map(|slot| &*slot.newest)
+        self.slots.get(&producer_id).filter(|slot| !slot.is_forgotten).map(|slot| &*slot.newest)
+    }
+
+    /// Returns the state as of the log end of every producer that has one.
+    fn all_newest(&self) -> impl Iterator<Item = (i64, &Arc<Producer>)> {
+        self.slots.iter().filter(|(_, slot)| !slot.is_forgotten).map(|(id, slot)| (*id, &slot.newest))
     }
 
     fn apply_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let slot = self.slots.get_mut(&batch.producer_id()).expect("the batch's producer is registered");
+        slot.is_forgotten = false;
         let producer = Arc::make_mut(&mut slot.newest);
         let was_open = producer.open_since.is_some();
         producer.apply_batch(batch, base_offset);
@@ -192,6 +203,7 @@ impl ProducerTable {
         timestamp: i64,
     ) -> Option<CompletedTransaction> {
         let slot = self.slots.get_mut(&marker.producer_id).expect("the marker's producer is registered");
+        slot.is_forgotten = false;
         let first_offset = Arc::make_mut(&mut slot.newest).apply_marker(marker, offset, timestamp)?;
         self.open.remove(&first_offset);
         let last_stable_offset = self.first_open_offset().unwrap_or(offset + 1);
@@ -272,7 +284,7 @@ impl ProducerStates {
     /// Returns a full snapshot of the producer state as of the log end.
     pub(in crate::log) fn at_log_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
-        self.states.borrow().slots.iter().for_each(|(id, slot)| known.add(*id, slot.newest.clone()));
+        self.states.borrow().all_newest().for_each(|(id, newest)| known.add(id, newest.clone()));
         known.revoked = self.revoked_before(i64::MAX);
         known
     }
@@ -283,10 +295,10 @@ impl ProducerStates {
     /// A transaction whose records are all below `decided` counts as ended (compaction K9).
     pub(in crate::log) fn before(&self, offset: i64, decided: i64) -> ProducerChanges {
         let mut known = ProducerChanges::default();
-        for (id, slot) in &self.states.borrow().slots {
-            if let Some(mut producer) = slot.newest.before(offset) {
-                producer.open_since.take_if(|_| slot.newest.last_offset < decided);
-                known.add(*id, Arc::new(producer));
+        for (id, newest) in self.states.borrow().all_newest() {
+            if let Some(mut producer) = newest.before(offset) {
+                producer.open_since.take_if(|_| newest.last_offset < decided);
+                known.add(id, Arc::new(producer));
             }
         }
         known.revoked = self.revoked_before(offset);
@@ -309,7 +321,7 @@ impl ProducerStates {
     }
 
     /// Returns the producers whose open transaction began in `offsets`, each with the offset of its last record.
-    pub(in crate::log) fn open_since(&self, offsets: std::ops::Range<i64>) -> Vec<(ActiveProducer, i64)> {
+    pub(crate) fn open_since(&self, offsets: std::ops::Range<i64>) -> Vec<(ActiveProducer, i64)> {
         let states = self.states.borrow();
         let describe = |id: &i64| (states.slots[id].newest.describe(*id), states.slots[id].newest.last_offset);
         states.open.range(offsets.start..offsets.end.max(offsets.start)).map(|(_, id)| describe(id)).collect()
@@ -340,8 +352,9 @@ impl ProducerStates {
             states.open.insert(offset, id);
         }
         let saved = if drained.is_some() { CheckpointStatus::Outdated } else { CheckpointStatus::Never };
+        let lru_handle = LruHandle::default();
         let mut slot =
-            Slot { newest: newest.clone(), drained, aborted_at: None, saved, lru_handle: LruHandle::default() };
+            Slot { newest: newest.clone(), drained, aborted_at: None, is_forgotten: false, saved, lru_handle };
         slot.lru_handle = self.memory.register(&self.states, id, slot.is_pinned(), slot.bytes());
         states.slots.insert(id, slot);
     }
@@ -422,6 +435,10 @@ impl ProducerStates {
 
     /// Returns true if the partition has state for `producer_id`.
     pub(crate) fn contains(&self, producer_id: i64) -> bool {
+        self.states.borrow().newest(producer_id).is_some()
+    }
+
+    fn has_slot(&self, producer_id: i64) -> bool {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
@@ -437,7 +454,7 @@ impl ProducerStates {
     }
 
     /// Returns the first offset of the oldest open transaction that has a record at or above `offset`.
-    pub(in crate::log) fn first_open_offset_beyond(&self, offset: i64) -> Option<i64> {
+    pub(crate) fn first_open_offset_beyond(&self, offset: i64) -> Option<i64> {
         let states = self.states.borrow();
         let reaches = |(first, id): &(&i64, &i64)| **first >= offset || states.slots[*id].newest.last_offset >= offset;
         states.open.iter().find(reaches).map(|(first, _)| *first)
@@ -446,8 +463,12 @@ impl ProducerStates {
     /// Updates the state for a batch appended at `base_offset`. Batches without a producer id are ignored. If the batch
     /// is a marker that ends an open transaction, returns that transaction.
     pub(crate) fn apply(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<CompletedTransaction> {
+        if is_reset_marker(batch) {
+            self.forget_newest();
+            return None;
+        }
         let BatchProducer { producer_id, epoch, marker } = BatchProducer::from_batch(batch)?;
-        if !self.contains(producer_id) {
+        if !self.has_slot(producer_id) {
             self.insert(producer_id, &Arc::new(Producer::new(epoch)), None);
         }
         let ended = self.with_slot(producer_id, |states| match marker {
@@ -471,11 +492,14 @@ impl ProducerStates {
     ///
     /// Does nothing if the producer has been evicted from memory since the batch was appended.
     pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+        if is_reset_marker(batch) {
+            return self.forget_drained(base_offset);
+        }
         let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
         if marker.is_some() {
             self.states.borrow_mut().revoked_drained_end = base_offset + 1;
         }
-        if !self.contains(producer_id) {
+        if !self.has_slot(producer_id) {
             return;
         }
         self.with_slot(producer_id, |states| {
@@ -498,6 +522,48 @@ impl ProducerStates {
             }
         });
         self.memory.evict_to_limit();
+    }
+
+    fn ids(&self) -> Vec<i64> {
+        self.states.borrow().slots.keys().copied().collect()
+    }
+
+    /// Applies a reset marker to the state as of the log end.
+    fn forget_newest(&mut self) {
+        if planted!(MirrorSealsWithoutReset) {
+            return;
+        }
+        self.states.borrow_mut().open.clear();
+        let empty = Arc::new(Producer::new(-1));
+        for id in self.ids() {
+            self.with_slot(id, |states| {
+                let slot = states.slots.get_mut(&id).expect("the producer was just listed");
+                slot.newest = empty.clone();
+                slot.is_forgotten = true;
+            });
+        }
+        if planted!(MirrorResetDropsDrainedState) {
+            self.forget_drained(i64::MAX);
+        }
+        self.memory.evict_to_limit();
+    }
+
+    /// Applies the reset marker at `offset` to the state that checkpoints store.
+    fn forget_drained(&mut self, offset: i64) {
+        for id in self.ids() {
+            let is_forgotten = self.with_slot(id, |states| {
+                let slot = states.slots.get_mut(&id).expect("the producer was just listed");
+                slot.drained = None;
+                slot.aborted_at = slot.aborted_at.filter(|marker| *marker > offset);
+                if std::mem::replace(&mut slot.saved, CheckpointStatus::Never) != CheckpointStatus::Never {
+                    states.removed.push(id);
+                }
+                slot.is_forgotten
+            });
+            if is_forgotten {
+                self.evict_unless_pinned(id);
+            }
+        }
     }
 
     /// Runs `act`, which modifies the table entry (slot) of `producer_id`. Then updates that producer's LRU position,
@@ -575,7 +641,7 @@ impl ProducerStates {
 
     /// Returns all tracked producers, sorted by producer id.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
-        self.states.borrow().slots.iter().map(|(id, slot)| slot.newest.describe(*id)).collect()
+        self.states.borrow().all_newest().map(|(id, newest)| newest.describe(id)).collect()
     }
 }
 

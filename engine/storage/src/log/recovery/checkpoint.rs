@@ -1,7 +1,7 @@
 //! Checkpoints of the journal, a core's write-ahead log. A checkpoint records how much of each partition is in its
 //! segment files, and the journal file at which replay starts.
 //!
-//! A checkpoint is stored in two identical files, called *mirrors*, so one corrupt block loses nothing. Each new pair
+//! A checkpoint is stored in two identical files, called *copies*, so one corrupt block loses nothing. Each new pair
 //! of files gets the next *generation* number. A file is a sequence of *frames*. The first frame is a snapshot of every
 //! partition, and later frames hold only the partitions that changed. Each frame carries the generation number, its own
 //! index and the checksum of the previous frame.
@@ -10,7 +10,7 @@
 //! only `.new` files. If the files have their final names and neither is valid, they are corrupt.
 //!
 //! Invariants: a frame is written only after all data that it describes is flushed. Journal files are released for
-//! reuse only after the frame is durable in both mirrors.
+//! reuse only after the frame is durable in both copies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -97,14 +97,14 @@ pub struct Checkpoint {
     last_crc: u32,
 }
 
-fn path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
-    dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][mirror]))
+fn path(dir: &Path, generation: u64, which: usize) -> PathBuf {
+    dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][which]))
 }
 
 /// Returns the temporary path of a checkpoint file, which is used until its initial snapshot is durable. Each
-/// checkpoint is stored in two copies, and `mirror` selects one.
-fn new_path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
-    path(dir, generation, mirror).with_added_extension("new")
+/// checkpoint is stored in two copies, and `which` selects one.
+fn new_path(dir: &Path, generation: u64, which: usize) -> PathBuf {
+    path(dir, generation, which).with_added_extension("new")
 }
 
 impl Checkpoint {
@@ -165,17 +165,17 @@ impl Checkpoint {
         if let Err(error) = self.create_files(start, logs).await {
             // On a full disk, the partial files would occupy space that the next attempt needs.
             self.files = None;
-            for mirror in 0..2 {
-                drop(self.io.remove_file(&new_path(&self.dir, self.generation, mirror)).await);
+            for which in 0..2 {
+                drop(self.io.remove_file(&new_path(&self.dir, self.generation, which)).await);
             }
             return Err(error);
         }
         self.snapshot_bytes = self.position;
-        // Without this sync, a crash could keep one renamed mirror and lose the other's directory entry.
+        // Without this sync, a crash could keep one renamed copy and lose the other's directory entry.
         self.io.sync_dir(&self.dir).await?;
-        for mirror in 0..2 {
-            let named = path(&self.dir, self.generation, mirror);
-            self.io.rename(&new_path(&self.dir, self.generation, mirror), &named).await?;
+        for which in 0..2 {
+            let named = path(&self.dir, self.generation, which);
+            self.io.rename(&new_path(&self.dir, self.generation, which), &named).await?;
         }
         self.io.sync_dir(&self.dir).await?;
         self.superseded.retain(|superseded| *superseded != self.generation);
@@ -317,9 +317,9 @@ fn obsolete_path(dir: &Path, generation: u64) -> PathBuf {
 /// that refers to overwritten journal files.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
     let obsolete = obsolete_path(dir, generation);
-    for mirror in 0..2 {
-        ignore_not_found(io.remove_file(&new_path(dir, generation, mirror)).await)?;
-        let copy = path(dir, generation, mirror);
+    for which in 0..2 {
+        ignore_not_found(io.remove_file(&new_path(dir, generation, which)).await)?;
+        let copy = path(dir, generation, which);
         match io.rename(&copy, &obsolete).await {
             // A full disk may have no space for another directory entry.
             Err(error) if DiskFault::exhausted(&error) == Some(Exhausted::Space) => io.remove_file(&copy).await?,
@@ -391,12 +391,12 @@ pub fn load<'a>(io: &'a Io, dir: &'a Path) -> LocalFuture<'a, io::Result<(Vec<Ch
                 continue;
             }
             is_any_named = true;
-            // A mirror that has not been renamed yet is already usable.
+            // A copy that has not been renamed yet is already usable.
             let new = [read(io, &new_path(dir, generation, 0)).await?, read(io, &new_path(dir, generation, 1)).await?];
-            let mirrors: Vec<Bytes> = named.into_iter().chain(new).flatten().collect();
-            let contents = parse(dir, &mirrors, generation);
+            let copies: Vec<Bytes> = named.into_iter().chain(new).flatten().collect();
+            let contents = parse(dir, &copies, generation);
             if contents.is_none()
-                && let Some(first) = frames(dir, &mirrors, generation).next()
+                && let Some(first) = frames(dir, &copies, generation).next()
                 && let Err(error) = OtherFormat::check(first.head.format)
             {
                 let message = format!("cannot use the checkpoint in directory {}: {error}", dir.display());
@@ -429,7 +429,7 @@ async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
             let len = file.len().await?;
             let (bytes, unreadable) = file.read_skipping_bad_blocks(io, 0, round_up(len as usize)).await?;
             if !unreadable.is_empty() {
-                if planted!(MirrorFaultEndsStart) {
+                if planted!(CopyFaultEndsStart) {
                     return Err(io::Error::from_raw_os_error(libc::EIO));
                 }
                 tracing::error!(
@@ -451,9 +451,9 @@ fn checksum(dir: &Path, header: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(name), header), body)
 }
 
-fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointContents> {
+fn parse(dir: &Path, copies: &[Bytes], generation: u64) -> Option<CheckpointContents> {
     let mut contents: Option<CheckpointContents> = None;
-    for Frame { head, body, .. } in frames(dir, mirrors, generation) {
+    for Frame { head, body, .. } in frames(dir, copies, generation) {
         contents = Some(apply(contents, head, body, generation)?);
     }
     contents
@@ -461,42 +461,41 @@ fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointCon
 
 /// Iterates over the frames, or entries, of a checkpoint file: first a full snapshot, then each incremental update.
 ///
-/// `mirrors` holds redundant copies of the file. Each frame is read from any copy in which it is valid. Iteration stops
-/// at the first frame that is invalid in every copy.
-fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
+/// `copies` holds the content of each copy of the file. Each frame is read from any copy in which it is valid.
+/// Iteration stops at the first frame that is invalid in every copy.
+fn frames<'a>(dir: &Path, copies: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
     let (mut position, mut index, mut last_crc) = (0, 0, 0);
     std::iter::from_fn(move || {
         let next = |bytes: &'a Bytes| frame(dir, bytes.get(position..)?, generation, index, last_crc);
-        let found = mirrors.iter().find_map(next)?;
+        let found = copies.iter().find_map(next)?;
         position += round_up(HEADER_BYTES + found.body.len());
         (index, last_crc) = (index + 1, found.crc);
         Some(found)
     })
 }
 
-/// Returns the paths of the newest checkpoint's corrupt mirrors. Mirrors are the two identical files in which a
-/// checkpoint is stored.
+/// Returns the paths of the newest checkpoint's corrupt copies. A checkpoint is stored in two identical files.
 ///
-/// A mirror is corrupt if an update is readable only in the other one. Exception: the last update may be missing from
-/// the second mirror, because a crash can occur between the two writes.
+/// A copy is corrupt if an update is readable only in the other one. Exception: the last update may be missing from the
+/// second copy, because a crash can occur between the two writes.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be opened.
-pub async fn corrupt_mirrors(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub async fn corrupt_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
     for generation in live_generations(&generations(io, dir).await?) {
-        let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
+        let paths = [0, 1].map(|which| path(dir, generation, which));
         let mut copies = [read(io, &paths[0]).await?, read(io, &paths[1]).await?];
         if copies.iter().all(Option::is_none) {
             continue;
         }
-        for (mirror, copy) in copies.iter_mut().enumerate().filter(|(_, copy)| copy.is_none()) {
-            *copy = read(io, &new_path(dir, generation, mirror)).await?;
+        for (which, copy) in copies.iter_mut().enumerate().filter(|(_, copy)| copy.is_none()) {
+            *copy = read(io, &new_path(dir, generation, which)).await?;
         }
         let all: Vec<Bytes> = copies.iter().flatten().cloned().collect();
         let total_frames = frames(dir, &all, generation).count();
-        let is_corrupt = |(mirror, copy): (usize, &Option<Bytes>)| {
+        let is_corrupt = |(which, copy): (usize, &Option<Bytes>)| {
             let valid_frames = frames(dir, copy.as_slice(), generation).count();
-            valid_frames + mirror.min(valid_frames) < total_frames
+            valid_frames + which.min(valid_frames) < total_frames
         };
         let corrupt = copies.iter().enumerate().map(is_corrupt);
         return Ok(paths
@@ -589,12 +588,12 @@ mod tests {
     const START: ReplayStart =
         ReplayStart { journal: [7; 16], file_sequence: 1, last_sequence: 0, is_end: false, clock_s: 9 };
 
-    /// Simulates a power loss `after` starting to write the first generation, then corrupts `mirror` if it has its
-    /// final name. Returns whether it had that name, and the result of loading the checkpoint.
+    /// Simulates a power loss `after` starting to write the first generation, then corrupts the copy `which` if it has
+    /// its final name. Returns whether it had that name, and the result of loading the checkpoint.
     fn interrupt_first_snapshot(
         seed: u64,
         after: Duration,
-        mirror: usize,
+        which: usize,
     ) -> (bool, io::Result<(Vec<CheckpointContents>, u64)>) {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
@@ -603,17 +602,17 @@ mod tests {
         });
         world.run_for(after);
         world.crash(node, CrashKind::PowerLoss);
-        let is_named = world.make_unreadable(node, &path(Path::new("/"), 1, mirror), 0..BLOCK as u64, false);
+        let is_named = world.make_unreadable(node, &path(Path::new("/"), 1, which), 0..BLOCK as u64, false);
         (is_named, world.block_on(node, |io| async move { load(&io, Path::new("/")).await }))
     }
 
     #[test]
-    fn corrupt_mirror_is_reported() {
+    fn corrupt_copy_is_reported() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let find_corrupt = || {
             world
-                .block_on(node, |io| async move { corrupt_mirrors(&io, Path::new("/")).await })
+                .block_on(node, |io| async move { corrupt_copies(&io, Path::new("/")).await })
                 .expect("the directory is readable")
         };
         assert!(find_corrupt().is_empty(), "no checkpoint files exist yet");
@@ -631,12 +630,12 @@ mod tests {
             assert!(world.make_unreadable(node, &second, block..block + BLOCK as u64, false));
         };
         lose(2);
-        assert!(find_corrupt().is_empty(), "a crash can leave the second mirror one frame short");
+        assert!(find_corrupt().is_empty(), "a crash can leave the second copy one frame short");
         lose(1);
         assert_eq!(find_corrupt(), std::slice::from_ref(&second));
     }
 
-    /// Regression test: a crash left one mirror of a generation that was being removed, and its newest frame was
+    /// Regression test: a crash left one copy of a generation that was being removed, and its newest frame was
     /// corrupt. The older frame referred to journal files that had been reused, so partitions were suspended.
     #[test]
     fn partly_removed_generation_does_not_restore_older_state() {
@@ -661,11 +660,11 @@ mod tests {
             assert!(world.run_until(Duration::from_secs(1), || is_written.get()));
             world.run_for(Duration::from_micros(seed % 500 * 4));
             world.crash(node, CrashKind::PowerLoss);
-            let mirror = path(Path::new("/"), 1, (seed % 2) as usize);
-            world.make_unreadable(node, &mirror, BLOCK as u64..2 * BLOCK as u64, false);
-            let is_only_mirror =
+            let copy = path(Path::new("/"), 1, (seed % 2) as usize);
+            world.make_unreadable(node, &copy, BLOCK as u64..2 * BLOCK as u64, false);
+            let is_only_copy =
                 world.files(node).iter().filter(|(path, _)| path.to_string_lossy().contains("001-")).count() == 1;
-            interrupted += u64::from(is_only_mirror);
+            interrupted += u64::from(is_only_copy);
             let (contents, _) =
                 world.block_on(node, |io| async move { load(&io, Path::new("/")).await }).expect("readable");
             let starts: Vec<_> = contents.iter().map(|contents| contents.start.file_sequence).collect();
@@ -676,7 +675,7 @@ mod tests {
 
     /// Regression test: a crash left only one of the first generation's two files.
     #[test]
-    fn both_mirrors_are_readable_once_one_is_renamed() {
+    fn both_copies_are_readable_once_one_is_renamed() {
         let (mut corrupt, mut found) = (0, 0);
         for seed in 0..2_000 {
             let (is_named, loaded) =

@@ -81,7 +81,7 @@ impl RecordDeleter {
 
     /// Starts deleting a partition's oldest records by writing its new log start offset to the journal. Returns the log
     /// and that offset, so that the caller can wait for the change to take effect.
-    async fn begin_delete(
+    pub(in crate::shard) async fn begin_delete(
         &self,
         id: PartitionId,
         deadline: Instant,
@@ -115,7 +115,12 @@ impl RecordDeleter {
     }
 
     /// Waits until the log start offset is at least `offset` on all in-sync replicas.
-    async fn wait_for_deletion(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
+    pub(in crate::shard) async fn wait_for_deletion(
+        &self,
+        log: &SharedLog,
+        offset: i64,
+        deadline: Instant,
+    ) -> DeletedRecords {
         let id = log.borrow().id;
         if let Some(epoch) = self.context.leads_in(id).filter(|_| log.borrow().is_tiered()) {
             let raised = self.remote.raise_start(id, epoch, offset, deadline).await;

@@ -19,17 +19,18 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_lite::future;
 
 use super::oversized::{self, MemoryPlan};
 use super::slow_path::{SlowBatch, Stage};
 use crate::io::local::Notify;
 use crate::io::{BYTES_PER_COST, Class, Instant, TIME_SLICE, YieldBudget};
-use crate::protocol::ErrorCode;
+use crate::protocol::{ApiKey, ErrorCode};
 use crate::record::{Checked, Rejected};
 use crate::shard::Shard;
 use crate::shard::exchange::{MAX_IDLE_CAPACITY, Prevalidation, ProduceBatch};
-use crate::shard::message::Origin;
+use crate::shard::message::{Origin, PartitionId, ProducePart};
 use crate::shard::partition::BatchRules;
 
 /// Minimum interval between the warnings of a shard about batches that cannot fit into memory.
@@ -37,6 +38,11 @@ const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of consecutive batches that share one reading of the clocks.
 const MAX_BATCHES_PER_CLOCK_READ: usize = 32;
+
+/// The time within which a batch that a broker has built must be committed.
+pub(in crate::shard) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The connection of such a batch. No client connection has this id.
+const INTERNAL_CONNECTION: u64 = u64::MAX;
 
 /// FIFO queue of batches waiting to be validated and appended.
 #[derive(Default)]
@@ -47,6 +53,30 @@ pub(crate) struct ProduceQueue {
 }
 
 impl Shard {
+    /// Appends a batch that a broker has built, such as one of dead letters, in the way of a producer's batch with
+    /// `acks=all`. Returns the error code of a Produce response.
+    pub(in crate::shard) async fn append_internal(&self, id: PartitionId, records: Bytes) -> ErrorCode {
+        let budget = &self.context.memory_budget;
+        // An oversized batch comes with its permit.
+        let mut memory = budget.empty_reservation(crate::memory::Class::Groups);
+        memory.force_resize(if records.len() > budget.oversized_bytes() { 0 } else { records.len() });
+        let pending = self.exchange.begin(1, &Notify::default());
+        let now = self.context.io.now();
+        let origin: Origin = (self.context.number, INTERNAL_CONNECTION);
+        self.enqueue(ProduceBatch {
+            part: ProducePart { id, records, guard: None },
+            acks: -1,
+            version: *ApiKey::Produce.versions().end(),
+            origin,
+            sent_at: now,
+            deadline: now + APPEND_TIMEOUT,
+            reply_to: pending.address(0),
+            shard: self.context.number,
+            prevalidation: None,
+        });
+        pending.results().await[0].error
+    }
+
     /// Queues a batch for one of this shard's partitions. Batches are validated in the order of these calls.
     pub fn enqueue(&self, batch: ProduceBatch) {
         let mut batches = self.queue.batches.borrow_mut();

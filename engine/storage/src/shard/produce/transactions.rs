@@ -32,6 +32,8 @@ impl Shard {
     pub(in crate::shard) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
         // Followers respond too: `kafka-transactions find-hanging` queries every replica on a broker.
         match self.context.partitions.borrow().get(id).filter(|partition| partition.is_assigned()) {
+            // A copy's producers belong to its source. Tools would take their transactions for hanging ones.
+            Some(partition) if partition.is_copy() => Ok(Vec::new()),
             Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }

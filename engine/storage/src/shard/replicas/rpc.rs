@@ -2,10 +2,12 @@
 //!
 //! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
 //! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
-//! follower's disk space, measure consumer lag, and append dead letters.
+//! follower's disk space, measure consumer lag, append dead letters, and serve the rounds of mirrors.
 
 use bytes::Bytes;
 
+use crate::coordinator::group::mirrored::MirroredOffsets;
+use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::share_state::{ShareReply, ShareRequest};
 use crate::coordinator::transaction::state::Partitions;
 use crate::coordinator::transaction::{TransactionReply, TransactionRequest};
@@ -15,8 +17,8 @@ use crate::log::PartitionId;
 use crate::metadata::MetadataImage;
 use crate::protocol::ErrorCode;
 use crate::shard::message::{
-    LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, PartitionLag, ReclaimPart, RepairRange, Reply,
-    Request, SharePartitionIds,
+    LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, MirrorProgress, PartitionLag, ReclaimPart,
+    RepairRange, Reply, Request, SharePartitionIds,
 };
 
 /// The subset of shard requests that can be sent to another broker.
@@ -41,6 +43,8 @@ pub(super) enum RpcRequest {
     AcquireMoveRate(u64),
     Lag(Vec<(PartitionId, LagOrigin)>),
     Append(PartitionId, Bytes),
+    MirrorProgress(Vec<PartitionId>),
+    MirrorOffsets(PartitionId, Box<MirroredOffsets>),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -55,6 +59,8 @@ variants!(RpcRequest {
     10 => Lag(offsets),
     11 => ReclaimSpace(parts),
     12 => Append(id, records),
+    13 => MirrorProgress(ids),
+    14 => MirrorOffsets(at, offsets),
 });
 
 /// The response to an `RpcRequest`.
@@ -72,6 +78,8 @@ pub(super) enum RpcResponse {
     AcquireFollowerRate,
     Lag(Vec<Result<PartitionLag, ErrorCode>>),
     Append(ErrorCode),
+    MirrorProgress(Vec<Option<MirrorProgress>>),
+    MirrorOffsets(bool),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -86,6 +94,8 @@ variants!(RpcResponse {
     10 => Lag(lags),
     11 => ReclaimSpace(ends),
     12 => Append(error),
+    13 => MirrorProgress(progress),
+    14 => MirrorOffsets(is_in_use),
 });
 
 impl RpcRequest {
@@ -111,6 +121,10 @@ impl RpcRequest {
             Request::LogState(request) => RpcRequest::LogState(request),
             Request::Append(id, records) => RpcRequest::Append(id, records),
             Request::Lag(offsets) => RpcRequest::Lag(offsets),
+            Request::MirrorProgress(ids) => RpcRequest::MirrorProgress(ids),
+            Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets))) => {
+                RpcRequest::MirrorOffsets(at, offsets)
+            }
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
             Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
@@ -146,6 +160,10 @@ impl RpcRequest {
             RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::Append(id, records) => Request::Append(id, records),
             RpcRequest::Lag(offsets) => Request::Lag(offsets),
+            RpcRequest::MirrorProgress(ids) => Request::MirrorProgress(ids),
+            RpcRequest::MirrorOffsets(at, offsets) => {
+                Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets)))
+            }
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
             RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
@@ -169,6 +187,10 @@ impl RpcResponse {
             Reply::LogState(state) => RpcResponse::LogState(state),
             Reply::Append(error) => RpcResponse::Append(error),
             Reply::Lag(lags) => RpcResponse::Lag(lags),
+            Reply::MirrorProgress(progress) => RpcResponse::MirrorProgress(progress),
+            Reply::Coordinate(coordinator::Reply::Group(GroupReply::MirrorOffsets { is_in_use })) => {
+                RpcResponse::MirrorOffsets(is_in_use)
+            }
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
             Reply::ReclaimSpace(ends) => RpcResponse::ReclaimSpace(ends),
@@ -189,6 +211,8 @@ impl RpcResponse {
             RpcResponse::LogState(state) => Reply::LogState(state),
             RpcResponse::Append(error) => Reply::Append(error),
             RpcResponse::Lag(lags) => Reply::Lag(lags),
+            RpcResponse::MirrorProgress(progress) => Reply::MirrorProgress(progress),
+            RpcResponse::MirrorOffsets(is_in_use) => Reply::Coordinate(GroupReply::MirrorOffsets { is_in_use }.into()),
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
             RpcResponse::ReclaimSpace(ends) => Reply::ReclaimSpace(ends),

@@ -26,7 +26,7 @@ use crate::metadata::dead_letters::DeadLetterQueue;
 use crate::protocol::ErrorCode;
 use crate::record::batches;
 use crate::shard::message::{PartitionId, ReadFrom, Reply, Request};
-use crate::shard::produce::internal::APPEND_TIMEOUT;
+use crate::shard::produce::queue::APPEND_TIMEOUT;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 use crate::sharing::partition::{DeadLetters, Span};
 

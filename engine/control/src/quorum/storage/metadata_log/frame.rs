@@ -23,7 +23,7 @@ const FRAME_HEAD_BYTES: usize = 52;
 /// Byte position at which CRC coverage starts, directly after the CRC field.
 const CRC_FROM: usize = 8;
 
-/// The header of a metadata log file. A node stores the log in two mirrored files, which have identical headers.
+/// The header of a metadata log file. A node stores the log in two files, which have identical headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileHeader {
     /// A counter that increases by one each time the log is rewritten from a snapshot. It tells which of two files is

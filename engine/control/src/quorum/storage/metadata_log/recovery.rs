@@ -11,14 +11,14 @@ use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
 use crate::io::buffer::BLOCK;
 
 /// The contents of one of the metadata log's two redundant files, as read from disk.
-pub(super) struct MirrorContents {
+pub(super) struct CopyContents {
     /// The file's bytes, with zeros for unreadable blocks.
     pub(super) bytes: Vec<u8>,
     /// One past the last byte that could not be read; 0 if all could.
     pub(super) unreadable_to: usize,
 }
 
-impl MirrorContents {
+impl CopyContents {
     /// Returns the file header, or `None` if it is corrupt.
     pub(super) fn header(&self) -> Option<FileHeader> {
         FileHeader::decode(&self.bytes)
@@ -51,7 +51,7 @@ pub(super) struct MergedLog {
 /// intact. All files must have the file header `header`.
 ///
 /// Fails if acknowledged records may have been lost.
-pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result<MergedLog, MetadataLogError> {
+pub(super) fn recover(header: &FileHeader, copies: &[&CopyContents]) -> Result<MergedLog, MetadataLogError> {
     let mut merged = MergedLog {
         content: header.encode().to_vec(),
         batches: Vec::new(),
@@ -65,7 +65,7 @@ pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result
     if is_lost {
         return Err(MetadataLogError::Corrupt { position: end as u64 });
     }
-    // Unreadable blocks might hold acknowledged records, unless some mirror is readable there and shows otherwise.
+    // Unreadable blocks might hold acknowledged records, unless some copy is readable there and shows otherwise.
     if copies.iter().all(|copy| copy.unreadable_to > end) {
         return Err(MetadataLogError::Unreadable { position: end as u64 });
     }
@@ -75,7 +75,7 @@ pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result
 impl MergedLog {
     /// Appends the next frame, the on-disk form of one batch, to the metadata log being reconstructed. The frame is
     /// read from `copy`, one of the log's redundant files. Returns false if it is missing or corrupt there.
-    fn take_frame(&mut self, header: &FileHeader, copy: &MirrorContents) -> bool {
+    fn take_frame(&mut self, header: &FileHeader, copy: &CopyContents) -> bool {
         let position = self.content.len();
         let Some(found) = copy.bytes.get(position..).and_then(frame::decode) else { return false };
         let in_snapshot = (position as u64) < header.snapshot_end;
@@ -98,7 +98,7 @@ impl MergedLog {
     /// where recovery stopped. A frame is the on-disk form of one batch.
     ///
     /// Such a frame shows that recovery stopped at corruption and not at the true end of the log.
-    fn has_later_frame(&self, copy: &MirrorContents) -> bool {
+    fn has_later_frame(&self, copy: &CopyContents) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);
             found.is_some_and(|found| found.link.nonce == self.next.nonce && found.link.sequence >= self.next.sequence)

@@ -194,7 +194,7 @@ fn one_flipped_bit_loses_nothing_and_is_repaired() {
         append_some(&world, node, 12);
         let hit = file(seed as usize % 2);
         world.flip_bit(node, &hit).expect("a flushed byte");
-        let recovered = reopen(&world, node).expect("the other mirror is intact");
+        let recovered = reopen(&world, node).expect("the other copy is intact");
         assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>(), "seed {seed}");
         assert_eq!(recovered.repairs.len(), 1, "seed {seed}");
         world.stop(node);
@@ -224,7 +224,7 @@ fn corrupt_byte(world: &World, node: NodeId, path: PathBuf, position: u64) {
 }
 
 #[test]
-fn corruption_in_both_mirrors_fails_open() {
+fn corruption_in_both_copies_fails_open() {
     let open_corrupted = |positions: [u64; 2]| {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -234,12 +234,12 @@ fn corruption_in_both_mirrors_fails_open() {
         reopen(&world, node)
     };
     let second_frame = 2 * BLOCK as u64;
-    // Different frames are corrupt, so each mirror can repair the other.
+    // Different frames are corrupt, so each copy can repair the other.
     let recovered = open_corrupted([second_frame + 20, BLOCK as u64 + 20]).expect("the log opens");
     assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>());
     assert_eq!(recovered.repairs.len(), 2);
     let error =
-        open_corrupted([second_frame + 20, second_frame + 60]).expect_err("the same frame is corrupt in both mirrors");
+        open_corrupted([second_frame + 20, second_frame + 60]).expect_err("the same frame is corrupt in both copies");
     assert!(matches!(error, MetadataLogError::Corrupt { position } if position == second_frame), "{error}");
     let error = open_corrupted([20, 30]).expect_err("no header");
     assert!(matches!(error, MetadataLogError::NoHeader(_)), "{error}");
@@ -250,7 +250,7 @@ fn torn_append_is_discarded() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 12);
-    // The last frame's final block is bad in both mirrors, as after a torn append.
+    // The last frame's final block is bad in both copies, as after a torn append.
     let content = world.file_content(node, &file(0)).expect("the file exists");
     let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
     corrupt_byte(&world, node, file(0), end);
@@ -261,7 +261,7 @@ fn torn_append_is_discarded() {
 }
 
 #[test]
-fn unreadable_block_in_one_mirror_loses_nothing() {
+fn unreadable_block_in_one_copy_loses_nothing() {
     let open_without = |blocks: [Option<u64>; 2]| {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -279,28 +279,28 @@ fn unreadable_block_in_one_mirror_loses_nothing() {
     let behind = last + BLOCK as u64;
     for block in (0..=behind).step_by(BLOCK) {
         for blocks in [[Some(block), None], [None, Some(block)]] {
-            let recovered = open_without(blocks).2.expect("one mirror is intact");
+            let recovered = open_without(blocks).2.expect("one copy is intact");
             assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>(), "without {blocks:?}");
         }
     }
     // The unreadable block might have held acknowledged records.
-    let error = open_without([Some(last), Some(last)]).2.expect_err("neither mirror is readable");
+    let error = open_without([Some(last), Some(last)]).2.expect_err("neither copy is readable");
     assert!(matches!(error, MetadataLogError::Unreadable { .. }), "{error}");
 }
 
 #[test]
-fn missing_mirror_is_rebuilt() {
+fn missing_copy_is_rebuilt() {
     for lost in 0..2 {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         append_some(&world, node, 5);
         world.block_on(node, async move |io: Io| io.remove_file(&file(lost)).await.expect("the file exists"));
         world.stop(node);
-        assert_eq!(numbers(&reopen(&world, node).expect("the other mirror is intact")), [0, 1, 2, 3, 4]);
+        assert_eq!(numbers(&reopen(&world, node).expect("the other copy is intact")), [0, 1, 2, 3, 4]);
         world.stop(node);
         world.block_on(node, async move |io: Io| io.remove_file(&file(1 - lost)).await.expect("the file exists"));
         world.stop(node);
-        assert_eq!(numbers(&reopen(&world, node).expect("the rebuilt mirror is intact")), [0, 1, 2, 3, 4]);
+        assert_eq!(numbers(&reopen(&world, node).expect("the rebuilt copy is intact")), [0, 1, 2, 3, 4]);
     }
 }
 
@@ -359,7 +359,7 @@ fn full_disk_rejects_appends_until_space_is_free() {
 }
 
 #[test]
-fn rebuilt_mirror_keeps_preallocated_space() {
+fn rebuilt_copy_keeps_preallocated_space() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 60);

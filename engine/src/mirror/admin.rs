@@ -1,0 +1,357 @@
+//! Serves the requests of [`super::api`]. The caller has authorized them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::api::{
+    Action, Created, Cuts, DigestRequest, Digests, MAX_LISTED, MAX_NAMED_TOPICS, MAX_PAGE_PARTITIONS, MirrorList,
+    MirrorRequest, MirrorSettings, TopicOutcome, TopicPage, TopicStatus,
+};
+use super::progress::{self, partitions_of};
+use super::source::{Source, SourceConnection, TopicMetadata, describe};
+use super::{Mirroring, Snapshot, digests, lock, runner};
+use crate::client::error::check_with_message;
+use crate::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::coordinator::pattern::Pattern;
+use crate::io::YieldBudget;
+use crate::log::PartitionId;
+use crate::metadata::MetadataImage;
+use crate::metadata::configs::topic_configs::is_read_only;
+use crate::metadata::image::Topic;
+use crate::metadata::mirrors::{Mirror, Phase, check_name};
+use crate::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
+use crate::protocol::{ApiError, ApiKey, ErrorCode, Uuid};
+use crate::shard::message::MirrorProgress;
+
+/// The longest pattern, in bytes.
+const MAX_PATTERN_BYTES: usize = 32 << 10;
+/// The lowest `--rate`, in bytes per second.
+const MIN_RATE: u64 = 1 << 10;
+/// How long a request waits for a status that has the current metadata.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn invalid(reason: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::InvalidRequest, reason.into())
+}
+
+/// Converts a failure of the source into a sentence for the operator.
+fn failed(error: anyhow::Error) -> ApiError {
+    let mut text = describe(&error);
+    text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
+    ApiError::new(ErrorCode::NetworkException, text + ".")
+}
+
+fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("the types of the API can be serialized")
+}
+
+/// Sends a change to the controller, and returns its results.
+pub(super) async fn submit(mirroring: &Mirroring, name: &str, change: MirrorChange) -> Vec<Result<(), ApiError>> {
+    match mirroring.core.controller(ControllerRequest::ChangeMirror(name.to_owned(), Box::new(change))).await {
+        Some(ControllerReply::Partitions(results)) => results,
+        _ => vec![Err(ApiError::new(ErrorCode::RequestTimedOut, "This broker is shutting down; try another one."))],
+    }
+}
+
+/// Like [`submit`], for a change with one result.
+pub(super) async fn submit_one(mirroring: &Mirroring, name: &str, change: MirrorChange) -> Result<(), ApiError> {
+    submit(mirroring, name, change).await.into_iter().collect()
+}
+
+/// Sends a request of this API to the source.
+pub(super) async fn ask_source<T: DeserializeOwned>(
+    mirroring: &Mirroring,
+    connection: &mut SourceConnection,
+    request: &MirrorRequest,
+) -> anyhow::Result<T> {
+    let version = connection.version(ApiKey::CorelogMirrors).context("the source is not a Corelog cluster")?;
+    let frame = connection.exchange(&CorelogMirrorsRequest { body: json(request).into() }, version).await?;
+    let _charge = mirroring.memory.for_work(16 * frame.bytes.len())?;
+    connection.read::<CorelogMirrorsRequest<'_>, _>(&frame, |response| {
+        check_with_message(response.error_code, response.error_message.as_deref())?;
+        Ok(serde_json::from_slice(&response.body)?)
+    })
+}
+
+/// Compiles a pattern away from the core, because that can take tens of milliseconds.
+pub(super) async fn compile(mirroring: &Mirroring, pattern: &str) -> Result<Pattern, String> {
+    let pattern = pattern.to_owned();
+    mirroring.io().spawn_blocking(move || Pattern::compile(&pattern)).await.map_err(|error| error.to_string())?
+}
+
+/// Answers a request with the JSON of the type that the request names.
+///
+/// # Errors
+/// A sentence with the remedy. NETWORK_EXCEPTION stands for a failure of the source.
+pub async fn serve(mirroring: &Rc<Mirroring>, request: MirrorRequest) -> Result<Vec<u8>, ApiError> {
+    let image = mirroring.core.image().share();
+    let (name, action) = match request {
+        MirrorRequest::Status => return Ok(json(&list(mirroring, &image).await?)),
+        MirrorRequest::Cuts(topic) => return Ok(json(&cuts(&image, &topic, mirroring.io().wall_clock_ms())?)),
+        MirrorRequest::AclSources => {
+            let copying = image.mirrors.all.values().filter(|it| it.settings.copies_acls && !it.is_final);
+            return Ok(json(&Vec::from_iter(copying.map(|mirror| &mirror.source_cluster_id))));
+        }
+        MirrorRequest::Mirror(name, action) => (name, action),
+    };
+    check_name(&name).map_err(invalid)?;
+    let call = Call { mirroring, image: &image, name: &name };
+    let change = match action {
+        Action::Create { settings, is_dry_run } => return Ok(json(&call.create(settings, is_dry_run).await?)),
+        Action::Topics(after) => return Ok(json(&page(&call.snapshot().await?.topics, after))),
+        Action::Digests(request) => return Ok(json(&call.digests(&request).await?)),
+        Action::Resync { topics, is_dry_run } => return Ok(json(&call.replace(&topics, false, is_dry_run).await?)),
+        Action::Attach { topics, is_dry_run } => return Ok(json(&call.replace(&topics, true, is_dry_run).await?)),
+        Action::Alter { before, after, retries } => {
+            call.check_settings(&after).await?;
+            MirrorChange::Alter(before, after, retries)
+        }
+        Action::Delete { deletes_topics } => MirrorChange::Delete(deletes_topics),
+        Action::Promote { topics, needs_fence } => MirrorChange::Promote(call.ids(topics)?, needs_fence),
+        Action::CancelPromotion => MirrorChange::CancelPromotion,
+        Action::Failover(topics) => MirrorChange::Failover(call.ids(topics)?, mirroring.io().wall_clock_ms()),
+    };
+    submit_one(mirroring, &name, change).await.map(|()| json(&()))
+}
+
+async fn list(mirroring: &Rc<Mirroring>, image: &MetadataImage) -> Result<MirrorList, ApiError> {
+    if !image.mirrors.all.is_empty() && !mirroring.is_runner(image) {
+        let runner = runner(image).ok_or(ApiError::new(ErrorCode::RequestTimedOut, "Every broker is fenced."))?;
+        return Ok(MirrorList { runner: Some(runner), mirrors: Vec::new() });
+    }
+    let mut mirrors = Vec::new();
+    for name in image.mirrors.all.keys() {
+        mirrors.push(Call { mirroring, image, name }.snapshot().await?.status.clone());
+    }
+    Ok(MirrorList { runner: None, mirrors })
+}
+
+fn cuts(image: &MetadataImage, name: &str, now_ms: i64) -> Result<Cuts, ApiError> {
+    let topic = image.topic(name).filter(|topic| image.mirrors.is_writable(topic.id));
+    let found = topic.and_then(|topic| Some((topic.id, image.mirrors.topics.get(&topic.id)?)));
+    let Some((id, mirrored)) = found else { return Err(invalid("The topic has not been promoted from a mirror.")) };
+    let Phase::Sealed { at_ms, .. } = mirrored.phase else { unreachable!("a writable topic is sealed") };
+    let cuts = image.mirrors.seals_of(id).filter_map(|(id, seal)| Some((*id, seal.cut?.offset)));
+    Ok(Cuts {
+        topic_id: id.to_string(),
+        source_topic_id: mirrored.source_id.to_string(),
+        age_ms: u64::try_from(now_ms - at_ms).unwrap_or(0),
+        partitions: cuts.map(|(id, cut)| (cut, image.mirrors.position(id).last_epoch(cut, None))).collect(),
+    })
+}
+
+fn page(topics: &[TopicStatus], after: Option<(String, i32)>) -> TopicPage {
+    let (name, partition) = after.unwrap_or_default();
+    let mut page = TopicPage::default();
+    let mut space = MAX_PAGE_PARTITIONS;
+    for topic in &topics[topics.partition_point(|topic| topic.name < name)..] {
+        let first =
+            if topic.name == name { topic.partitions.partition_point(|it| it.partition <= partition) } else { 0 };
+        if topic.name == name && first == topic.partitions.len() {
+            continue;
+        }
+        let partitions = Vec::from_iter(topic.partitions[first..].iter().take(space).cloned());
+        space -= partitions.len().max(1);
+        page.next = (space == 0).then(|| (topic.name.clone(), partitions.last().map_or(0, |it| it.partition)));
+        let TopicStatus { name, ignored_because, is_read_only, is_compacted, .. } = topic;
+        page.topics.push(TopicStatus {
+            name: name.clone(),
+            ignored_because: ignored_because.clone(),
+            is_read_only: *is_read_only,
+            is_compacted: *is_compacted,
+            partitions,
+        });
+        if space == 0 {
+            break;
+        }
+    }
+    page
+}
+
+/// A request about one mirror.
+struct Call<'a> {
+    mirroring: &'a Rc<Mirroring>,
+    image: &'a MetadataImage,
+    name: &'a str,
+}
+
+impl Call<'_> {
+    fn mirror(&self) -> Result<&Mirror, ApiError> {
+        self.image.mirrors.all.get(self.name).ok_or_else(|| unknown_mirror(self.name))
+    }
+
+    fn source(&self) -> Result<Source, ApiError> {
+        Ok(Source::new(self.mirroring, self.name, Some(&self.mirror()?.source_cluster_id)))
+    }
+
+    /// Returns a status that is based on the caller's metadata, or on a later one.
+    async fn snapshot(&self) -> Result<Arc<Snapshot>, ApiError> {
+        self.mirror()?;
+        if !self.mirroring.is_runner(self.image) {
+            return Err(ApiError::new(ErrorCode::NotController, "Another broker runs the mirrors."));
+        }
+        let io = self.mirroring.io();
+        let until = io.now() + SNAPSHOT_TIMEOUT;
+        while io.now() < until {
+            if let Some(shared) = lock(&self.mirroring.node.mirrors).get(self.name) {
+                match lock(&shared.snapshot).clone().filter(|it| it.metadata_offset >= self.image.offset) {
+                    Some(snapshot) => return Ok(snapshot),
+                    None => shared.is_snapshot_wanted.store(true, Ordering::Relaxed),
+                }
+            }
+            io.sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+        Err(ApiError::new(ErrorCode::RequestTimedOut, "The status of the mirror is not known yet."))
+    }
+
+    /// Returns the pattern of the topics.
+    async fn check_settings(&self, settings: &MirrorSettings) -> Result<Pattern, ApiError> {
+        if settings.rate.is_some_and(|rate| rate < MIN_RATE) {
+            return Err(invalid("--rate must be at least 1 KiB per second."));
+        }
+        let check = async |flag: &str, pattern: &str| match pattern.len() <= MAX_PATTERN_BYTES {
+            true => compile(self.mirroring, pattern).await.map_err(|reason| {
+                invalid(format!("{flag} is not a valid regular expression: {reason:.200}. To select all, use '.*'."))
+            }),
+            false => Err(invalid(format!("{flag} can have at most {MAX_PATTERN_BYTES} bytes."))),
+        };
+        if let Some(groups) = &settings.groups {
+            check("--groups", groups).await?;
+        }
+        check("--topics", &settings.topics).await
+    }
+
+    async fn create(&self, settings: MirrorSettings, is_dry_run: bool) -> Result<Created, ApiError> {
+        let mut pattern = self.check_settings(&settings).await?;
+        let mut connection = Source::new(self.mirroring, self.name, None).bootstrap().await.map_err(failed)?;
+        let metadata = connection.all_metadata(&mut |name| pattern.is_match(name) == Ok(true)).await.map_err(failed)?;
+        let conflicts = || metadata.topics.keys().filter(|name| self.image.topic(name).is_some());
+        let created = Created {
+            source_cluster_id: connection.cluster_id.clone(),
+            topics: metadata.topics.len(),
+            partitions: metadata.topics.values().flatten().map(|topic| topic.leaders.len()).sum(),
+            conflicts: conflicts().count(),
+            conflicting_topics: conflicts().take(MAX_LISTED).cloned().collect(),
+        };
+        if !is_dry_run {
+            let now_ms = self.mirroring.io().wall_clock_ms();
+            let change = MirrorChange::Create(settings, created.source_cluster_id.clone(), now_ms);
+            submit_one(self.mirroring, self.name, change).await?;
+        }
+        Ok(created)
+    }
+
+    fn own_topic(&self, name: &str) -> Result<(Uuid, Uuid), ApiError> {
+        let id = self.image.names.get(name);
+        let found = id.and_then(|id| Some((*id, self.image.mirrors.topics.get(id)?)));
+        let own = found.filter(|(_, topic)| topic.mirror.as_deref() == Some(self.name));
+        let ids = own.map(|(id, topic)| (id, topic.source_id));
+        ids.ok_or_else(|| invalid(format!("The mirror {} has no topic {name:.249}.", self.name)))
+    }
+
+    fn ids(&self, topics: Option<Vec<String>>) -> Result<Option<BTreeSet<Uuid>>, ApiError> {
+        self.mirror()?;
+        topics.map(|names| names.iter().map(|name| Ok(self.own_topic(name)?.0)).collect()).transpose()
+    }
+
+    async fn digests(&self, request: &DigestRequest) -> Result<Digests, ApiError> {
+        let source = self.source()?;
+        let (topic_id, source_id) = self.own_topic(&request.topic)?;
+        let state = self.image.partition(topic_id, request.partition);
+        if state.is_none_or(|state| state.leader != self.mirroring.core.config().node_id) {
+            return Err(ApiError::new(ErrorCode::NotLeaderOrFollower, "This broker does not lead the partition."));
+        }
+        let id = PartitionId { topic_id, partition: request.partition };
+        digests::read(self.mirroring, &source, (id, source_id), request).await.map_err(failed)
+    }
+
+    /// Attaches topics, or else deletes them for a resync. The source must have each topic.
+    async fn replace(&self, names: &[String], attaches: bool, is_dry_run: bool) -> Result<Vec<TopicOutcome>, ApiError> {
+        if names.len() > MAX_NAMED_TOPICS {
+            return Err(invalid(format!("One request can name at most {MAX_NAMED_TOPICS} topics.")));
+        }
+        let mut pattern = self.check_settings(&self.mirror()?.settings).await?;
+        let find =
+            |name: &String| self.image.topic(name).ok_or_else(|| invalid(format!("There is no topic {name:.249}.")));
+        let topics =
+            names.iter().map(|name| Ok((name.as_str(), find(name)?))).collect::<Result<BTreeMap<_, _>, ApiError>>()?;
+        let mut connection = self.source()?.bootstrap().await.map_err(failed)?;
+        let metadata = connection.metadata(&topics.keys().copied().collect()).await.map_err(failed)?;
+        let ids = topics.values().flat_map(|topic| partitions_of(self.image, topic.id));
+        let progress = progress::ask(self.mirroring, self.image, ids).await;
+        let yield_budget = YieldBudget::new(self.mirroring.io());
+        let mut outcomes = Vec::new();
+        for (name, topic) in topics {
+            yield_budget.spend(topic.partitions.len()).await;
+            let logs: Option<Vec<&MirrorProgress>> =
+                partitions_of(self.image, topic.id).map(|id| progress.get(&id)).collect();
+            let is_copy = self.own_topic(name).is_ok() && self.image.mirrors.is_copying(topic.id);
+            let change = match metadata.topics.get(name).and_then(|it| it.as_ref().ok()) {
+                _ if pattern.is_match(name) != Ok(true) => Err("The mirror's --topics does not match it.".to_owned()),
+                None => Err("The source does not have it, so this may be the last copy. See `failover`.".to_owned()),
+                _ if is_copy && attaches => Err("The mirror copies it already.".to_owned()),
+                _ if !is_copy && !is_read_only(&topic.configs) => Err("Set read.only=true on it first.".to_owned()),
+                Some(source) if attaches => {
+                    let attachment = self.attachment(&mut connection, topic, source, logs.as_deref()).await;
+                    attachment.map_err(|error| failed(error).message.unwrap_or_default().to_string())
+                }
+                Some(_) => Ok(MirrorChange::Resync(BTreeSet::from([topic.id]))),
+            };
+            let refusal = match change {
+                Ok(_) if is_dry_run => None,
+                Ok(change) => submit_one(self.mirroring, self.name, change)
+                    .await
+                    .err()
+                    .map(|error| error.message.as_deref().unwrap_or(error.error.name()).to_owned()),
+                Err(refusal) => Some(refusal),
+            };
+            let offsets = logs.map(|logs| logs.iter().map(|log| (log.end - log.start).max(0) as u64).sum());
+            outcomes.push(TopicOutcome { topic: name.to_owned(), offsets, refusal });
+        }
+        Ok(outcomes)
+    }
+
+    /// Returns the change that attaches `topic`, if the source has been promoted from it and has all its records.
+    async fn attachment(
+        &self,
+        connection: &mut SourceConnection,
+        topic: &Topic,
+        source: &TopicMetadata,
+        logs: Option<&[&MirrorProgress]>,
+    ) -> anyhow::Result<MirrorChange> {
+        let request = MirrorRequest::Cuts(topic.name.clone());
+        let cuts: Cuts =
+            ask_source(self.mirroring, connection, &request).await.context("cannot read the source's cuts")?;
+        let is_pair = cuts.source_topic_id == topic.id.to_string() && cuts.topic_id == source.id.to_string();
+        ensure!(is_pair, "the source's topic has not been copied from this one; use `resync`");
+        let logs = logs.context("a local partition has no leader")?;
+        ensure!(logs.len() <= cuts.partitions.len(), "the source has not copied all its partitions; use `resync`");
+        for (partition, (log, (cut, _))) in logs.iter().zip(&cuts.partitions).enumerate() {
+            ensure!(
+                log.end <= *cut || planted!(MirrorAttachesBeyondCut),
+                "partition {partition} has stranded records from offset {cut} to {}; save them, and use `resync`",
+                log.end
+            );
+        }
+        let now_ms = self.mirroring.io().wall_clock_ms();
+        let source = SourceTopic {
+            name: topic.name.clone(),
+            id: source.id,
+            leader_epochs: source.leaders.iter().map(|(_, epoch)| *epoch).collect(),
+            replication_factor: source.replication_factor,
+            configs: None,
+            now_ms,
+        };
+        let sealed_ms = now_ms.saturating_sub_unsigned(cuts.age_ms).max(0);
+        Ok(MirrorChange::Attach(topic.id, source, (cuts.partitions[..logs.len()].to_vec(), sealed_ms)))
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads a part of a mirrored log or of its source, and returns checksums in place of the records (M24).
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::Mirroring;
+use super::api::{DigestRequest, Digests};
+use super::source::{Query, Source, SourceConnection};
+use crate::client::error::check;
+use crate::client::metadata::EARLIEST;
+use crate::log::PartitionId;
+use crate::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use crate::protocol::{ApiKey, ErrorCode, Uuid};
+use crate::record::control::parse_marker;
+use crate::record::{Scratch, batches, crc};
+use crate::shard::message::{Read, ReadFrom, Reply, Request};
+
+/// The number of digests, and the time, after which a request ends.
+const MAX_DIGESTS: usize = 10_000;
+const MAX_DURATION: Duration = Duration::from_secs(3);
+/// The size of one read, in bytes.
+const READ_BYTES: usize = 1 << 20;
+/// The pause after a read that has returned nothing, such as one from a remote tier.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The most bytes that the records of one batch may have after decompression.
+const MAX_PLAIN_BYTES: usize = 16 << 20;
+/// The size of the fields of a batch that its CRC does not cover.
+const UNCOVERED_BYTES: usize = 21;
+
+/// The result of one read.
+struct Part {
+    start: i64,
+    end: i64,
+    /// The producer id and the first offset of each aborted transaction.
+    aborted: Vec<(i64, i64)>,
+    records: Vec<Bytes>,
+}
+
+pub(super) async fn read(
+    mirroring: &Rc<Mirroring>,
+    source: &Source,
+    (id, source_id): (PartitionId, Uuid),
+    request: &DigestRequest,
+) -> Result<Digests> {
+    let io = mirroring.io();
+    let mut remote = match request.of_source {
+        true => Some(connect_to_leader(source, request, source_id).await?),
+        false => None,
+    };
+    let start = match &mut remote {
+        Some(connection) => {
+            let query = Query { topic: &request.topic, partition: request.partition, current_epoch: -1 };
+            let earliest = connection.list_offsets(&[query], EARLIEST, false).await?[0];
+            earliest.or_else(|code| check(code).map(|()| 0))?
+        }
+        None => {
+            let progress = super::progress::ask(mirroring, &mirroring.image(), [id].into_iter()).await;
+            progress.get(&id).context("the local leader is not ready")?.start
+        }
+    };
+    let mut digests = Digests { start, next_offset: request.offset.max(start), ..Digests::default() };
+    let until = io.now() + MAX_DURATION;
+    loop {
+        let offset = digests.next_offset;
+        let (part, _frame, _charge) = match &mut remote {
+            Some(connection) => {
+                let (part, frame) = read_source(connection, request, offset).await?;
+                (part, Some(frame), None)
+            }
+            None => {
+                let charge = mirroring.memory.for_response(READ_BYTES).await?;
+                (read_local(mirroring, id, request.of_records, offset).await?, None, Some(charge))
+            }
+        };
+        digests.start = part.start;
+        digests.end = part.end;
+        // The decompressor's window is at most as large as its output.
+        let _work = request.of_records.then(|| mirroring.memory.for_work(2 * MAX_PLAIN_BYTES)).transpose()?;
+        let of_records = request.of_records;
+        digests = io.spawn_blocking(move || add_part(&mut digests, &part, of_records).map(|()| digests)).await??;
+        let is_full = digests.batches.len() + digests.records.len() >= MAX_DIGESTS;
+        if is_full || digests.next_offset >= digests.end || io.now() >= until {
+            return Ok(digests);
+        }
+        if digests.next_offset == offset {
+            io.sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+async fn connect_to_leader(source: &Source, request: &DigestRequest, source_id: Uuid) -> Result<SourceConnection> {
+    let metadata = source.bootstrap().await?.metadata(&BTreeSet::from([&*request.topic])).await?;
+    let topic = metadata.topics.get(&request.topic).and_then(|topic| topic.as_ref().ok());
+    let topic = topic.filter(|topic| topic.is_topic(source_id)).context("the source does not have the topic")?;
+    let leader = topic.leaders.get(request.partition as usize).and_then(|(id, _)| metadata.brokers.get(id));
+    source.connect(leader.context("the partition has no leader on the source")?).await
+}
+
+async fn read_source(
+    connection: &mut SourceConnection,
+    request: &DigestRequest,
+    offset: i64,
+) -> Result<(Part, super::source::Frame)> {
+    let partition = FetchPartition {
+        partition: request.partition,
+        fetch_offset: offset,
+        partition_max_bytes: READ_BYTES as i32,
+        ..Default::default()
+    };
+    let topic = FetchTopic { topic: request.topic.as_str().into(), partitions: vec![partition], ..Default::default() };
+    let fetch = FetchRequest {
+        max_bytes: READ_BYTES as i32,
+        isolation_level: request.of_records.into(),
+        topics: vec![topic],
+        ..Default::default()
+    };
+    let frame = connection.exchange(&fetch, connection.version(ApiKey::Fetch)?.min(12)).await?;
+    let part = connection.read::<FetchRequest<'_>, _>(&frame, |response| {
+        check(response.error_code)?;
+        let it = response.responses.first().and_then(|topic| topic.partitions.first());
+        let it = it.context("the source throttles the mirror")?;
+        check(it.error_code).context("the source does not serve the partition")?;
+        let aborted = it.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset));
+        Ok(Part {
+            start: it.log_start_offset,
+            end: if request.of_records { it.last_stable_offset } else { it.high_watermark },
+            aborted: aborted.collect(),
+            records: it.records.iter().flat_map(|it| it.slices()).map(|bytes| frame.bytes.slice_ref(bytes)).collect(),
+        })
+    })?;
+    Ok((part, frame))
+}
+
+async fn read_local(mirroring: &Mirroring, id: PartitionId, read_committed: bool, offset: i64) -> Result<Part> {
+    let parts = vec![ReadFrom::new(id, offset, READ_BYTES)];
+    let read = Read { read_committed, max_bytes: READ_BYTES, min_one_batch: true, parts };
+    let Some(Reply::Read(mut parts)) = mirroring.core.request(mirroring.core.shard_of(id), Request::Read(read)).await
+    else {
+        bail!("the broker is shutting down");
+    };
+    let part = parts.remove(0);
+    ensure!(part.error == ErrorCode::None, "the local log cannot be read at offset {offset}: {}", part.error.name());
+    let end = if read_committed { part.last_stable_offset } else { part.high_watermark };
+    Ok(Part { start: part.log_start_offset, end, aborted: part.aborted_transactions, records: part.records })
+}
+
+fn hash(bytes: &[u8]) -> u64 {
+    u64::from_le_bytes(*Sha256::digest(bytes).first_chunk().expect("a SHA-256 digest has 32 bytes"))
+}
+
+/// Adds the digests of `part` until there are [`MAX_DIGESTS`]. May take long, because it decompresses.
+fn add_part(digests: &mut Digests, part: &Part, of_records: bool) -> Result<()> {
+    let mut upcoming = BTreeSet::from_iter(part.aborted.iter().map(|(producer, first)| (*first, *producer)));
+    let mut aborting = BTreeSet::new();
+    let mut scratch = Scratch::new();
+    let mut plain = Vec::new();
+    for batch in part.records.iter().flat_map(|chunk| batches(chunk).map_while(Result::ok)) {
+        let end_offset = batch.last_offset().saturating_add(1);
+        if digests.batches.len() >= MAX_DIGESTS {
+            break;
+        }
+        while upcoming.first().is_some_and(|(first, _)| *first < end_offset) {
+            aborting.extend(upcoming.pop_first().map(|(_, producer)| producer));
+        }
+        let attributes = batch.attributes();
+        if batch.record_count() == 0 || end_offset <= digests.next_offset {
+            // Fillers and emptied batches differ between the sides.
+        } else if !of_records {
+            digests.batches.push((batch.base_offset(), end_offset, crc::of(&batch.bytes()[UNCOVERED_BYTES..])));
+        } else if attributes.is_control() {
+            if matches!(parse_marker(&batch), Ok(Some(marker)) if !marker.committed) {
+                aborting.remove(&batch.producer_id());
+            }
+        } else if !(attributes.is_transactional() && aborting.contains(&batch.producer_id())) {
+            let unreadable = || format!("cannot decode the batch at offset {}", batch.base_offset());
+            for record in batch.records(&mut scratch, &mut plain, MAX_PLAIN_BYTES).with_context(unreadable)? {
+                let record = record.with_context(unreadable)?;
+                let offset = batch.base_offset().saturating_add(record.offset_delta.into());
+                let Some(key) = record.key.filter(|_| offset >= digests.next_offset) else { continue };
+                if digests.records.len() >= MAX_DIGESTS {
+                    digests.next_offset = offset;
+                    return Ok(());
+                }
+                digests.records.push((offset, hash(key), record.value.map(hash)));
+            }
+        }
+        digests.next_offset = digests.next_offset.max(end_offset);
+    }
+    Ok(())
+}

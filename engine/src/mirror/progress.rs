@@ -1,0 +1,68 @@
+//! Asks the leaders of mirrored partitions for their progress, with one request in flight to each leading shard.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::Mirroring;
+use crate::io::YieldBudget;
+use crate::log::PartitionId;
+use crate::metadata::MetadataImage;
+use crate::shard::message::{MirrorProgress, Reply, Request};
+
+/// The most partitions in one request.
+const MAX_PARTITIONS_PER_REQUEST: usize = 1_000;
+/// How long the leaders may take to answer one request each.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the ids of all partitions of a topic.
+pub(super) fn partitions_of(
+    image: &MetadataImage,
+    topic_id: crate::protocol::Uuid,
+) -> impl Iterator<Item = PartitionId> {
+    let count = image.topics.get(&topic_id).map_or(0, |topic| topic.partitions.len() as i32);
+    (0..count).map(move |partition| PartitionId { topic_id, partition })
+}
+
+/// Returns the progress of those of `ids` whose leaders respond.
+pub(super) async fn ask(
+    mirroring: &Mirroring,
+    image: &MetadataImage,
+    ids: impl Iterator<Item = PartitionId>,
+) -> BTreeMap<PartitionId, MirrorProgress> {
+    let io = mirroring.io();
+    let yield_budget = YieldBudget::new(io);
+    let mut by_shard: BTreeMap<(i32, usize), Vec<PartitionId>> = BTreeMap::new();
+    for id in ids {
+        yield_budget.spend(1).await;
+        let Some(state) = image.partition(id.topic_id, id.partition) else { continue };
+        if let Some(broker) = image.brokers.get(&state.leader) {
+            by_shard.entry((broker.id, state.shard_on(broker.id, broker.shards as usize))).or_default().push(id);
+        }
+    }
+    let mut found = BTreeMap::new();
+    while !by_shard.is_empty() {
+        let until = io.now() + TIMEOUT;
+        let send = |(shard, ids): (&(i32, usize), &mut Vec<PartitionId>)| {
+            let asked = ids.split_off(ids.len().saturating_sub(MAX_PARTITIONS_PER_REQUEST));
+            let reply = mirroring.core.send_to_leader(asked[0], Request::MirrorProgress(asked.clone()));
+            (*shard, asked, reply)
+        };
+        for (shard, asked, reply) in Vec::from_iter(by_shard.iter_mut().map(send)) {
+            let timeout = async {
+                io.sleep_until(until).await;
+                None
+            };
+            match or(reply, timeout).await {
+                Some(Reply::MirrorProgress(all)) => {
+                    yield_budget.spend(all.len()).await;
+                    found.extend(asked.into_iter().zip(all).filter_map(|(id, progress)| Some((id, progress?))));
+                }
+                _ => drop(by_shard.remove(&shard)),
+            }
+        }
+        by_shard.retain(|_, ids| !ids.is_empty());
+    }
+    found
+}

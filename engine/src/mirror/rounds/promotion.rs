@@ -1,0 +1,186 @@
+//! Decides when the topics of a promotion can be sealed without the loss of a record (M19).
+//!
+//! All topics that are being promoted are sealed together, so a transaction over several of them stays whole.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::acls::SourceAcls;
+use super::brokers::{Found, Lookup, SourceBrokers};
+use super::{Runner, own_topic, refused, topics};
+use crate::client::metadata::{EARLIEST, LATEST};
+use crate::controller::mirrors::{MirrorChange, Term};
+use crate::io::Instant;
+use crate::log::PartitionId;
+use crate::metadata::MetadataImage;
+use crate::metadata::mirrors::Phase;
+use crate::mirror::admin::submit_one;
+use crate::mirror::progress;
+use crate::mirror::source::{SourceMetadata, describe};
+use crate::protocol::Uuid;
+
+/// How long the source must stay unchanged. Its brokers learn of a fence at different times.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+
+/// A state in which the mirror has everything.
+#[derive(PartialEq, Eq)]
+struct Settled {
+    /// The id of each topic's promotion.
+    promotions: BTreeMap<Uuid, i64>,
+    /// The end offset of each partition on both clusters.
+    ends: BTreeMap<PartitionId, i64>,
+}
+
+#[derive(Default)]
+pub(super) struct Promotion {
+    /// The state that every round has found, and since when.
+    settled: Option<(Settled, Instant)>,
+    /// The round in which that state had lasted for [`QUIET_TIME`].
+    quiet_round: Option<(u32, u32)>,
+}
+
+impl Promotion {
+    /// Takes the next step. Returns a clause that says what the promotion waits for, or `None` if there is none.
+    pub(super) async fn advance(
+        &mut self,
+        runner: &Runner,
+        brokers: &mut SourceBrokers,
+        term: &Term,
+        metadata: &SourceMetadata,
+    ) -> Option<String> {
+        let mirroring = &runner.mirroring;
+        let image = mirroring.image();
+        let promotions = BTreeMap::from_iter(image.mirrors.topics_of(&runner.name).filter_map(|(topic_id, it)| {
+            if let Phase::Promoting { id, .. } = it.phase { Some((topic_id, id)) } else { None }
+        }));
+        if promotions.is_empty() {
+            *self = Promotion::default();
+            return None;
+        }
+        let found = match self.settled.take() {
+            Some((settled, since)) if planted!(MirrorPromotesOnOldWatermark) => {
+                return self.seal_when_due(runner, term, settled, since).await;
+            }
+            before => inspect(runner, &image, brokers, metadata, promotions).await.map(|settled| (settled, before)),
+        };
+        match found {
+            Ok((settled, before)) => {
+                let since = before.filter(|(before, _)| *before == settled).map(|(_, since)| since);
+                self.quiet_round.take_if(|_| since.is_none());
+                self.seal_when_due(runner, term, settled, since.unwrap_or(mirroring.io().now())).await
+            }
+            Err(error) => {
+                *self = Promotion::default();
+                Some(describe(&error))
+            }
+        }
+    }
+
+    async fn seal_when_due(
+        &mut self,
+        runner: &Runner,
+        term: &Term,
+        settled: Settled,
+        since: Instant,
+    ) -> Option<String> {
+        let io = runner.mirroring.io();
+        let promotions = settled.promotions.clone();
+        self.settled = Some((settled, since));
+        if io.now().since(since) < QUIET_TIME {
+            return Some(format!("the source must stay unchanged for {} seconds", QUIET_TIME.as_secs()));
+        }
+        let quiet_round = *self.quiet_round.get_or_insert(runner.findings.borrow().round);
+        if runner.findings.borrow().completed.as_ref().is_none_or(|completed| completed.round <= quiet_round) {
+            return Some("a last round must copy the group offsets".to_owned());
+        }
+        let change = MirrorChange::Seal(term.clone(), promotions, io.wall_clock_ms());
+        submit_one(&runner.mirroring, &runner.name, change).await.err().map(|error| describe(&refused(error)))
+    }
+}
+
+fn offset_of((offsets, error): &Found<i64>, lookup: &Lookup<'_>) -> Result<i64> {
+    offsets.get(&lookup.id).copied().with_context(|| {
+        let reason = error.as_ref().map_or("it has no leader".to_owned(), describe);
+        format!("cannot read the source's offsets of {}-{}: {reason}", lookup.topic, lookup.id.partition)
+    })
+}
+
+/// Returns the state of both clusters if the mirror has everything, and otherwise the first obstacle.
+async fn inspect(
+    runner: &Runner,
+    image: &MetadataImage,
+    brokers: &mut SourceBrokers,
+    metadata: &SourceMetadata,
+    promotions: BTreeMap<Uuid, i64>,
+) -> Result<Settled> {
+    let is_paused = runner.mirror(image).is_some_and(|mirror| mirror.settings.is_paused);
+    ensure!(!is_paused, "the mirror is paused; run `corelog mirror alter {} --resume`", runner.name);
+    let is_final = runner.mirror(image).is_some_and(|mirror| mirror.is_final);
+    if let Some(name) = metadata.topics.keys().find(|it| is_final && own_topic(image, &runner.name, it).is_none()) {
+        bail!(
+            "the source's topic {name} has no copy; cancel the promotion, and then let the mirror copy the topic, or \
+             promote the others with --topics"
+        );
+    }
+    let mut lookups = Vec::new();
+    let mut to_fence = Vec::new();
+    for id in promotions.keys() {
+        let local = &image.topics[id];
+        let name = local.name.as_str();
+        let mirrored = &image.mirrors.topics[id];
+        if let Some((id, _)) = image.mirrors.positions_of(*id).find(|(_, position)| position.stop.is_some()) {
+            bail!("{name}-{} has stopped; use `failover` for its topic, or cancel and `resync`", id.partition);
+        }
+        let source =
+            metadata.topics.get(name).and_then(|it| it.as_ref().ok()).filter(|it| it.is_topic(mirrored.source_id));
+        let source = source.with_context(|| format!("the source does not have the topic {name}"))?;
+        ensure!(source.leaders.len() == local.partitions.len(), "the topic {name} has other partitions on the source");
+        lookups.extend(Lookup::all(image, *id, source));
+        to_fence.extend(matches!(mirrored.phase, Phase::Promoting { needs_fence: true, .. }).then_some(name));
+    }
+    check_fences(runner, brokers, &to_fence).await?;
+    let starts = brokers.list_offsets(&lookups, EARLIEST, false).await;
+    let stable_ends = brokers.list_offsets(&lookups, LATEST, true).await;
+    let high_watermarks = brokers.list_offsets(&lookups, LATEST, false).await;
+    let log_ends = brokers.log_ends(&lookups).await;
+    let progress = progress::ask(&runner.mirroring, image, lookups.iter().map(|it| it.id)).await;
+    let mut ends = BTreeMap::new();
+    for lookup in &lookups {
+        let name = || format!("{}-{}", lookup.topic, lookup.id.partition);
+        let local = progress.get(&lookup.id).with_context(|| format!("{} has no local leader", name()))?;
+        let high_watermark = offset_of(&high_watermarks, lookup)?;
+        // A source that is itself a copy reports no log end.
+        let end = Some(offset_of(&log_ends, lookup)?).filter(|end| *end < i64::MAX).unwrap_or(-1).max(high_watermark);
+        ensure!(local.committed_end >= end, "the source has records of {} that are not copied yet", name());
+        ensure!(offset_of(&stable_ends, lookup)? >= end, "{} has an open transaction on the source", name());
+        let is_checked = local.checked_epoch == Some(lookup.leader.1) && local.end == end;
+        ensure!(is_checked, "{} has not been compared with its new leader on the source yet", name());
+        ensure!(
+            local.start <= offset_of(&starts, lookup)?,
+            "this cluster has deleted records of {} that the source still has; raise --max-disk and `resync`",
+            name()
+        );
+        ends.insert(lookup.id, end);
+    }
+    Ok(Settled { promotions, ends })
+}
+
+async fn check_fences(runner: &Runner, brokers: &mut SourceBrokers, names: &[&str]) -> Result<()> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let acls = SourceAcls::read(&runner.mirroring, brokers, false).await;
+    let has_acl = |name: &&str| acls.as_ref().is_ok_and(|acls| acls.has_fence_for(name));
+    let others = Vec::from_iter(names.iter().copied().filter(|name| !has_acl(name)));
+    let configs = topics::read_configs(&runner.mirroring, brokers, &others).await?;
+    let is_open =
+        |(_, configs): &(&&str, Result<topics::SourceConfigs>)| !configs.as_ref().is_ok_and(|it| it.is_read_only);
+    let Some((name, _)) = others.iter().zip(configs).find(is_open) else { return Ok(()) };
+    let hint = acls.err().map_or(String::new(), |error| format!(" ({error:#})"));
+    bail!(
+        "the source still accepts producers for the topic {name}; there, deny Write to User:* or set read.only=true, or \
+         stop the producers and promote with --unfenced{hint}"
+    )
+}

@@ -1,0 +1,290 @@
+//! Builds the status of a mirror, and logs its changes (M24).
+//!
+//! Invariant: a lag is reported as zero only on the evidence of a recent response of the source.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Runner;
+use super::offsets::Waiting;
+use crate::io::{Instant, YieldBudget};
+use crate::log::PartitionId;
+use crate::memory::Loan;
+use crate::metadata::MetadataImage;
+use crate::metadata::configs::effective::TopicConfigResolver;
+use crate::metadata::configs::topic_configs::is_read_only;
+use crate::metadata::mirrors::{MirroredTopic, Phase};
+use crate::mirror::Snapshot;
+use crate::mirror::api::{MAX_LISTED, MirrorStatus, PartitionStatus, State, TopicStatus};
+use crate::mirror::progress::partitions_of;
+use crate::shard::message::MirrorProgress;
+
+/// The age up to which a response of the source counts as recent. It covers three rounds.
+const RECENT: Duration = Duration::from_secs(16);
+/// How long a problem must last before it is logged.
+const LOG_DELAY: Duration = Duration::from_secs(10);
+/// The memory that the rounds and the status need for one partition, and for one topic besides its name, in bytes.
+const PARTITION_BYTES: usize = 900;
+const TOPIC_BYTES: usize = 300;
+
+/// The memory of earlier statuses.
+pub(super) struct Reporter {
+    /// When each partition last had all records of the source, as far as any leader has reported it.
+    caught_up_at: BTreeMap<PartitionId, Instant>,
+    /// When each current problem first appeared, and whether it has been logged.
+    problems: BTreeMap<String, (Instant, bool)>,
+    /// The last status.
+    previous: MirrorStatus,
+    /// Since when the local coordinators have refused the offsets.
+    store_failing_since: Option<Instant>,
+    memory: Loan,
+}
+
+impl Reporter {
+    pub(super) fn new(runner: &Runner) -> Reporter {
+        Reporter {
+            caught_up_at: BTreeMap::new(),
+            problems: BTreeMap::new(),
+            previous: MirrorStatus::default(),
+            store_failing_since: None,
+            memory: runner.mirroring.memory.empty_loan(),
+        }
+    }
+
+    /// Returns `None` if the runner has ended.
+    pub(super) async fn report(
+        &mut self,
+        runner: &Runner,
+        image: &MetadataImage,
+        progress: &BTreeMap<PartitionId, MirrorProgress>,
+        waiting: Waiting,
+    ) -> Option<Snapshot> {
+        let io = runner.mirroring.io();
+        let mirror = runner.mirror(image)?;
+        let mut status = MirrorStatus {
+            name: runner.name.clone(),
+            source_cluster_id: mirror.source_cluster_id.clone(),
+            settings: mirror.settings.clone(),
+            lag_offsets: Some(0),
+            ..MirrorStatus::default()
+        };
+        let configs = TopicConfigResolver::new(image.broker_values(&runner.mirroring.core.config().settings));
+        let yield_budget = YieldBudget::new(io);
+        let mut topics = Vec::new();
+        self.caught_up_at.retain(|id, _| image.topics.contains_key(&id.topic_id));
+        for (topic_id, mirrored) in image.mirrors.topics_of(&runner.name) {
+            let topic = &image.topics[&topic_id];
+            let mut partitions = Vec::new();
+            for id in partitions_of(image, topic_id).filter(|id| image.mirrors.seal(*id).is_some()) {
+                yield_budget.spend(1).await;
+                let (partition, is_recent) = self.partition(runner, image, (id, mirrored), progress.get(&id));
+                add_partition(&mut status, &topic.name, &partition, is_recent);
+                partitions.push(partition);
+            }
+            topics.push(TopicStatus {
+                name: topic.name.clone(),
+                ignored_because: None,
+                is_read_only: is_read_only(&topic.configs),
+                is_compacted: configs.resolve(&topic.configs).compact,
+                partitions,
+            });
+        }
+        status.topics = topics.len();
+        let counts = status.partitions;
+        status.is_finished = mirror.is_final && counts.mirroring + counts.promoting + counts.stopped == 0;
+        let owned = BTreeSet::from_iter(topics.iter().map(|topic| topic.name.clone()));
+        let findings = runner.findings.borrow();
+        let ignored = findings.ignored_topics.iter().filter(|(name, _)| !owned.contains(*name));
+        topics.extend(ignored.map(|(name, reason)| TopicStatus {
+            name: name.clone(),
+            ignored_because: Some(reason.to_string()),
+            is_read_only: image.topic(name).is_some_and(|topic| is_read_only(&topic.configs)),
+            is_compacted: false,
+            partitions: Vec::new(),
+        }));
+        drop(findings);
+        status.ignored_topics = topics.len() - status.topics;
+        topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        self.add_rounds(runner, image, &mut status, waiting);
+        add_partition_problems(&mut status, &topics);
+        if status.is_finished {
+            status.problems.clear();
+        }
+        status.problems.truncate(MAX_LISTED);
+        self.log(io.now(), &status);
+        let bytes = |topic: &TopicStatus| TOPIC_BYTES + 4 * topic.name.len() + topic.partitions.len() * PARTITION_BYTES;
+        self.memory.force_resize(topics.iter().map(bytes).sum());
+        Some(Snapshot { metadata_offset: image.offset, status, topics })
+    }
+
+    /// Also returns whether the source's end is known from a recent response.
+    fn partition(
+        &mut self,
+        runner: &Runner,
+        image: &MetadataImage,
+        (id, topic): (PartitionId, &MirroredTopic),
+        progress: Option<&MirrorProgress>,
+    ) -> (PartitionStatus, bool) {
+        let io = runner.mirroring.io();
+        let now = io.coarse_now();
+        let position = image.mirrors.position(id);
+        let cut = image.mirrors.seal(id).flatten().and_then(|seal| seal.cut);
+        let state = match topic.phase {
+            _ if cut.is_some() => State::Writable,
+            Phase::Sealed { .. } => State::Sealing,
+            _ if position.stop.is_some() => State::Stopped,
+            Phase::Promoting { .. } => State::Promoting,
+            Phase::Mirroring => State::Mirroring,
+        };
+        let of_round = runner.findings.borrow().source_ends.get(&id).copied();
+        let by_leader = progress.and_then(|it| it.behind_ms).map(|ms| Instant(now.0.saturating_sub(ms * 1_000_000)));
+        // Under a steady backlog, the leader never reaches the source's end, but it passes that of earlier rounds.
+        let has_passed = |(end, _): &(i64, Instant)| progress.is_some_and(|it| it.committed_end >= *end);
+        let by_round = of_round.filter(|it| state != State::Stopped && has_passed(it)).map(|(_, at)| at);
+        let caught_up_at = by_leader.max(by_round).max(self.caught_up_at.get(&id).copied());
+        self.caught_up_at.extend(caught_up_at.map(|at| (id, at)));
+        let since_creation_ms = || (io.wall_clock_ms() - topic.since_ms.max(position.complete_ms)).max(1) as u64;
+        let lag_ms = caught_up_at.map_or_else(since_creation_ms, |at| now.since(at).as_millis() as u64);
+        let partition = PartitionStatus {
+            partition: id.partition,
+            state,
+            end: progress.map(|it| it.committed_end),
+            source_end: progress.and_then(|it| it.source_end).max(of_round.map(|(end, _)| end)),
+            lag_ms: (!topic.phase.is_sealed()).then_some(lag_ms),
+            open_transactions: cut
+                .map(|it| it.aborted_transactions)
+                .or(progress.map(|it| it.open_transactions))
+                .unwrap_or(0),
+            skipped_offsets: position.skipped_offsets,
+            cut: cut.map(|cut| cut.offset),
+            stop: position.stop.clone().filter(|_| state == State::Stopped),
+            problem: match progress {
+                _ if matches!(state, State::Stopped | State::Writable) => None,
+                Some(progress) => progress.problem.clone(),
+                None => image
+                    .partition(id.topic_id, id.partition)
+                    .filter(|state| state.leader < 0)
+                    .map(|_| "the partition has no local leader".to_owned()),
+            },
+        };
+        let is_recent = of_round.map(|(_, at)| at).max(by_leader).is_some_and(|at| now.since(at) < RECENT);
+        (partition, is_recent)
+    }
+
+    fn add_rounds(&mut self, runner: &Runner, image: &MetadataImage, status: &mut MirrorStatus, waiting: Waiting) {
+        let now = runner.mirroring.io().now();
+        let findings = runner.findings.borrow();
+        let age_ms = |at: Option<Instant>| now.since(at.unwrap_or(runner.started_at)).as_millis() as u64;
+        status.source_silent_ms = age_ms(findings.responded_at);
+        status.round = findings.round;
+        status.offsets_age_ms = age_ms(findings.completed.as_ref().map(|it| it.began));
+        if let Some(completed) = findings.completed.clone() {
+            status.completed_round = completed.round;
+            status.groups = completed.groups;
+            status.groups_in_use = completed.groups_in_use;
+            status.some_groups_in_use = completed.some_groups_in_use;
+        }
+        status.problems.clone_from(&findings.problems);
+        status.promotion_wait = (status.partitions.promoting > 0)
+            .then(|| findings.promotion_wait.clone().unwrap_or_else(|| "the next round".to_owned()));
+        // The source may have topics that no round has seen.
+        let is_silent = findings.responded_at.is_none_or(|at| now.since(at) >= RECENT);
+        if status.is_finished {
+            status.lag_offsets = None;
+        } else if is_silent || status.topics == 0 && !status.problems.is_empty() {
+            status.lag_offsets = None;
+            let blind_ms = if is_silent { status.source_silent_ms } else { age_ms(None) };
+            status.lag_ms = status.lag_ms.max(Some(blind_ms.max(1)));
+        } else {
+            status.lag_ms.get_or_insert(0);
+        }
+        self.store_failing_since.take_if(|_| status.completed_round != self.previous.completed_round);
+        match waiting {
+            Waiting::Nothing => {}
+            Waiting::Partitions(ids) => {
+                let name = |id: &PartitionId| format!("{}-{}", image.topics[&id.topic_id].name, id.partition);
+                status.blocking = ids.len();
+                status.some_blocking = ids.iter().take(MAX_LISTED).map(name).collect();
+            }
+            // A new coordinator takes a moment to load.
+            Waiting::Store(problem) => {
+                let since = *self.store_failing_since.get_or_insert(now);
+                status.problems.extend((now.since(since) >= LOG_DELAY).then_some(problem));
+            }
+        }
+    }
+
+    /// Logs each problem once, when it has lasted, and each change of the partitions' states.
+    fn log(&mut self, now: Instant, status: &MirrorStatus) {
+        let mirror = &*status.name;
+        let had_logged = self.problems.values().any(|(_, is_logged)| *is_logged);
+        self.problems.retain(|problem, _| status.problems.contains(problem));
+        for problem in &status.problems {
+            let (since, is_logged) = self.problems.entry(problem.clone()).or_insert((now, false));
+            if now.since(*since) >= LOG_DELAY && !std::mem::replace(is_logged, true) {
+                tracing::warn!(mirror, "the mirror is falling behind: {problem}");
+            }
+        }
+        if had_logged && status.problems.is_empty() && !status.is_finished {
+            tracing::info!(mirror, "the mirror works again");
+        }
+        let previous = std::mem::replace(&mut self.previous, status.clone());
+        for (topic, index, stop) in status.some_stopped.iter().filter(|it| !previous.some_stopped.contains(it)) {
+            tracing::error!(
+                mirror,
+                partition = format!("{topic}-{index}"),
+                "a mirrored partition has stopped, because {}. It stays readable. Keep its records with `corelog \
+                 mirror failover`, or copy the topic again with `corelog mirror resync`",
+                stop.detail
+            );
+        }
+        // The first status of a runner has nothing to compare with.
+        if !previous.name.is_empty() && status.skipped_offsets > previous.skipped_offsets {
+            tracing::warn!(
+                mirror,
+                offsets = status.skipped_offsets - previous.skipped_offsets,
+                "the source has deleted records before the mirror copied them; raise its retention or the mirror's --rate"
+            );
+        }
+        if !previous.name.is_empty() && status.partitions.writable > previous.partitions.writable {
+            tracing::info!(mirror, partitions = status.partitions.writable, "mirrored partitions are writable now");
+        }
+    }
+}
+
+fn add_partition(status: &mut MirrorStatus, topic: &str, partition: &PartitionStatus, is_recent: bool) {
+    let counts = &mut status.partitions;
+    *match partition.state {
+        State::Writable => &mut counts.writable,
+        State::Mirroring => &mut counts.mirroring,
+        State::Promoting => &mut counts.promoting,
+        State::Sealing => &mut counts.sealing,
+        State::Stopped => &mut counts.stopped,
+    } += 1;
+    let beyond = |local: Option<i64>| Some(partition.source_end?.saturating_sub(local?).max(0) as u64);
+    status.skipped_offsets = status.skipped_offsets.saturating_add(partition.skipped_offsets);
+    status.stranded_offsets = status.stranded_offsets.saturating_add(beyond(partition.cut).unwrap_or(0));
+    if partition.lag_ms.is_some() {
+        let lag = beyond(partition.end).filter(|_| is_recent && partition.state != State::Stopped);
+        status.lag_offsets = status.lag_offsets.zip(lag).map(|(sum, lag)| sum.saturating_add(lag));
+        status.lag_ms = status.lag_ms.max(partition.lag_ms);
+    }
+    if let Some(stop) = partition.stop.clone().filter(|_| status.some_stopped.len() < MAX_LISTED) {
+        status.some_stopped.push((topic.to_owned(), partition.partition, stop));
+    }
+}
+
+/// Adds each problem of the partitions once, unless the round has reported the same.
+fn add_partition_problems(status: &mut MirrorStatus, topics: &[TopicStatus]) {
+    let mut first: BTreeMap<&str, (&str, i32, bool)> = BTreeMap::new();
+    for topic in topics {
+        for (index, problem) in topic.partitions.iter().filter_map(|it| Some((it.partition, it.problem.as_deref()?))) {
+            first.entry(problem).and_modify(|entry| entry.2 = true).or_insert((&topic.name, index, false));
+        }
+    }
+    for (problem, (topic, index, has_others)) in first.into_iter().take(MAX_LISTED) {
+        if !status.problems.iter().any(|known| known.contains(problem)) {
+            status.problems.push(format!("{topic}-{index}{}: {problem}", if has_others { " and others" } else { "" }));
+        }
+    }
+}

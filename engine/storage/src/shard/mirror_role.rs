@@ -1,0 +1,42 @@
+//! How a partition that is or has been mirrored differs from others (`engine/docs/mirroring.md`).
+
+use crate::log::Log;
+use crate::metadata::mirrors::Seal;
+
+/// The mirroring state of one replica.
+pub(super) struct MirrorRole {
+    /// `None` while the partition follows its source.
+    pub seal: Option<Seal>,
+    /// True if the log had the reset marker of the seal's cut when this replica last became leader or saw a new cut.
+    pub is_writable: bool,
+}
+
+impl MirrorRole {
+    /// An unclean election can lose the reset marker. The new leader must then seal the log again (M17).
+    pub(super) fn new(seal: Option<Seal>, log: &Log) -> MirrorRole {
+        let is_writable = seal.and_then(|seal| seal.cut).is_some_and(|cut| {
+            let epoch = log.leader_epochs().epoch_of(cut.reset_offset);
+            cut.reset_offset < log.log_end_offset() && epoch.is_none_or(|epoch| epoch == cut.reset_epoch)
+        });
+        MirrorRole { seal, is_writable }
+    }
+
+    /// Returns the offset at which a sealed log stops being a copy.
+    pub(super) fn cut(&self, log: &Log) -> Option<i64> {
+        let seal = self.seal?;
+        let first_own = log.leader_epochs().starts().iter().find(|(epoch, _)| *epoch >= seal.epoch);
+        let start = first_own.map_or(log.log_end_offset(), |(_, start)| *start);
+        Some(seal.cut.map_or(start, |cut| cut.offset.min(start)))
+    }
+
+    /// Returns the end offset of `epoch`, unless the log's own epochs decide it. A consumer may have the epoch from the
+    /// source, whose epochs the log does not know (M23).
+    pub(super) fn epoch_end(&self, log: &Log, epoch: i32) -> Option<i64> {
+        match self.seal {
+            _ if epoch < 0 || planted!(MirrorLooksUpSourceEpoch) => None,
+            None | Some(Seal { cut: None, .. }) => Some(i64::MAX),
+            Some(seal) if epoch < seal.epoch => self.cut(log).map(|cut| cut.max(log.earliest_offset())),
+            Some(_) => None,
+        }
+    }
+}

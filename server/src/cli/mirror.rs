@@ -1,0 +1,473 @@
+//! The `corelog mirror` subcommands. The brokers do the work and contact the source, so the tool holds no state.
+
+mod comparison;
+mod replace;
+mod status;
+mod takeover;
+mod verify;
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Subcommand};
+use engine::coordinator::pattern::Pattern;
+use engine::mirror::api::{Created, MirrorSettings, MirrorStatus, State, TopicStatus};
+use serde_json::json;
+
+use self::replace::Replacement;
+use super::args::{ClientArgs, ConfirmArgs, Family, parse_timeout};
+use super::operations::Progress;
+use super::outcome::{Failure, Outcome, SUCCESS};
+use super::output::{DRY_RUN, count, duration, max_records, note, number, table};
+use crate::admin::clock::now;
+use crate::admin::values;
+
+/// The most topics that a plan lists.
+const MAX_LISTED: usize = 20;
+/// The time limit of each request of a command whose `--timeout` limits the whole wait.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The subcommands of `corelog mirror`.
+#[derive(Debug, Subcommand)]
+pub enum MirrorCommand {
+    /// Start to copy topics from another cluster, the source, with their offsets
+    ///
+    /// Every broker needs the file NAME.properties in its --mirror-dir, with the source's bootstrap.servers and its TLS
+    /// and SASL settings. The copies reject producers until a promote or a failover
+    Create(CreateArgs),
+    /// Show the state, the lag and the problems of mirrors
+    ///
+    /// The exit status is 3 if a mirror has a problem or a stopped partition
+    Status {
+        /// The mirror to show with its topics [default: all, without their topics]
+        #[arg(value_name = "MIRROR")]
+        name: Option<String>,
+        /// List each partition
+        #[arg(long)]
+        partitions: bool,
+    },
+    /// Change the settings of a mirror, or pause or resume it
+    Alter(AlterArgs),
+    /// Wait until the mirror has all records and group offsets that the source has now
+    ///
+    /// To move a consumer group, stop it, run this command, and start the group on this cluster
+    Sync {
+        /// The mirror
+        #[arg(value_name = "MIRROR")]
+        name: String,
+        /// Time limit of the whole wait
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_timeout)]
+        timeout: Duration,
+    },
+    /// Compare the copies with the source
+    ///
+    /// Compares the checksum of each batch, and in a compacted topic the latest value of each key. The brokers read all
+    /// records on both clusters. The exit status is 3 if a partition differs or cannot be compared
+    Verify(Selection),
+    /// Make the copies writable once they have all records of the source
+    ///
+    /// First make the source reject producers: deny Write to User:* there, or set read.only=true on the topics of a
+    /// Corelog source. The promotion continues if this command ends
+    Promote(takeover::PromoteArgs),
+    /// Make the copies writable at once, without the source. Records that were not copied are lost
+    Failover {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Delete topics on this cluster, and copy them again from the source
+    Resync {
+        /// The mirror
+        #[arg(value_name = "MIRROR")]
+        name: String,
+        /// Regular expression for the whole names of copies, or of topics with read.only=true [default: the topics with
+        /// stopped partitions]
+        #[arg(long, value_name = "REGEX")]
+        topics: Option<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Make read-only topics follow a source that was promoted from them, without copying their records again
+    ///
+    /// This is the first step of a return to this cluster. The source must be a Corelog cluster
+    Attach {
+        /// The mirror
+        #[arg(value_name = "MIRROR")]
+        name: String,
+        /// Regular expression for the whole names of the topics [default: the topics with read.only=true that the
+        /// mirror ignores]
+        #[arg(long, value_name = "REGEX")]
+        topics: Option<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Delete a mirror. Its writable topics stay
+    Delete {
+        /// The mirror
+        #[arg(value_name = "MIRROR")]
+        name: String,
+        /// Also delete the topics that are still copies, with all their records. Without this flag, there must be none
+        #[arg(long)]
+        delete_topics: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// The name of the new mirror
+    name: String,
+    /// Regular expression for the whole names of the topics to copy, such as '.*' or 'orders|billing-.*'
+    #[arg(long, value_name = "REGEX")]
+    topics: String,
+    /// Regular expression for the whole ids of the groups whose offsets to copy [default: none]
+    #[arg(long, value_name = "REGEX")]
+    groups: Option<String>,
+    /// Copy the ACLs of topics, groups and transactional ids
+    #[arg(long)]
+    acls: bool,
+    /// Limit on the copying of each broker, such as 200MiB/s [default: none]
+    #[arg(long, value_name = "RATE", value_parser = values::rate)]
+    rate: Option<u64>,
+    /// Test the connection to the source and count its topics, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+pub struct AlterArgs {
+    /// The mirror
+    #[arg(value_name = "MIRROR")]
+    name: String,
+    /// Regular expression for the whole names of the topics to add. The mirror keeps the topics that it has
+    #[arg(long, value_name = "REGEX", group = "change")]
+    topics: Option<String>,
+    /// Regular expression for the whole ids of the groups whose offsets to copy
+    #[arg(long, value_name = "REGEX", group = "change")]
+    groups: Option<String>,
+    /// Stop copying group offsets
+    #[arg(long, group = "change", conflicts_with = "groups")]
+    no_groups: bool,
+    /// Copy the ACLs of topics, groups and transactional ids
+    #[arg(long, group = "change")]
+    acls: bool,
+    /// Stop copying ACLs
+    #[arg(long, group = "change", conflicts_with = "acls")]
+    no_acls: bool,
+    /// Limit on the copying of each broker, such as 200MiB/s
+    #[arg(long, value_name = "RATE", value_parser = values::rate, group = "change")]
+    rate: Option<u64>,
+    /// Remove the limit on the copying
+    #[arg(long, group = "change", conflicts_with = "rate")]
+    no_rate: bool,
+    /// Stop copying records until --resume
+    #[arg(long, group = "change")]
+    pause: bool,
+    /// Copy records again. Stopped partitions repeat their checks
+    #[arg(long, group = "change", conflicts_with = "pause")]
+    resume: bool,
+    /// Show the new settings, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// A mirror, or some of its topics.
+#[derive(Debug, Args)]
+pub struct Selection {
+    /// The mirror
+    #[arg(value_name = "MIRROR")]
+    name: String,
+    /// Regular expression for the whole names of some of the mirror's topics [default: the whole mirror]
+    #[arg(long, value_name = "REGEX")]
+    topics: Option<String>,
+}
+
+impl Selection {
+    /// Returns the selected ones of the mirror's `topics`, without the ignored ones. Fails if there is none.
+    fn apply(&self, mut topics: Vec<TopicStatus>) -> Result<Vec<TopicStatus>, Failure> {
+        topics.retain(|topic| topic.ignored_because.is_none());
+        match &self.topics {
+            Some(pattern) => matching(&self.name, topics, pattern),
+            None if topics.is_empty() => {
+                Err(format!("The mirror {0} has no topics. Run `corelog mirror status {0}`", self.name).into())
+            }
+            None => Ok(topics),
+        }
+    }
+
+    /// Returns the names of the `selected` topics for a request, or `None` for the whole mirror.
+    fn names(&self, selected: &[TopicStatus]) -> Option<Vec<String>> {
+        self.topics.as_ref().map(|_| selected.iter().map(|topic| topic.name.clone()).collect())
+    }
+}
+
+/// Returns the `topics` whose whole names match, in the dialect of the brokers. Fails if there is none.
+fn matching(mirror: &str, mut topics: Vec<TopicStatus>, pattern: &str) -> Result<Vec<TopicStatus>, Failure> {
+    let mut compiled = Pattern::compile(pattern).map_err(|reason| {
+        Failure::usage(format!("--topics is not a valid regular expression: {reason}. To select all, use '.*'"))
+    })?;
+    topics.retain(|topic| compiled.is_match(&topic.name) == Ok(true));
+    if topics.is_empty() {
+        let remedy = format!("It must match a whole name. Run `corelog mirror status {mirror}` to see the topics");
+        return Err(format!("--topics matches no topic of the mirror {mirror}. {remedy}").into());
+    }
+    Ok(topics)
+}
+
+fn has_state(topic: &TopicStatus, state: State) -> bool {
+    topic.partitions.iter().any(|partition| partition.state == state)
+}
+
+/// Returns true if the topic is a copy whose promotion or failover has not taken effect.
+fn is_copy(topic: &TopicStatus) -> bool {
+    [State::Mirroring, State::Promoting, State::Stopped].into_iter().any(|state| has_state(topic, state))
+}
+
+/// Lists some of `total` names, such as `a, b and 3 more`.
+fn some_of(names: &[impl AsRef<str>], total: usize) -> String {
+    const MAX_NAMES: usize = 5;
+    let listed = Vec::from_iter(names.iter().take(MAX_NAMES).map(AsRef::as_ref));
+    match total.saturating_sub(listed.len()) {
+        0 => listed.join(", "),
+        more => format!("{} and {} more", listed.join(", "), number(more)),
+    }
+}
+
+/// Returns a table of the first [`MAX_LISTED`] rows, and counts the others.
+fn short_table<const N: usize>(head: [&str; N], rows: impl ExactSizeIterator<Item = [String; N]>) -> String {
+    match rows.len().saturating_sub(MAX_LISTED) {
+        0 => table(head, rows),
+        more => format!("{}\nAnd {} more; --json lists them all.", table(head, rows.take(MAX_LISTED)), number(more)),
+    }
+}
+
+pub(super) fn run(Family { command, client }: Family<MirrorCommand>) -> Outcome {
+    match command {
+        MirrorCommand::Create(args) => create(&client, args),
+        MirrorCommand::Status { name, partitions } => status::show(&client, name.as_deref(), partitions),
+        MirrorCommand::Alter(args) => alter(&client, args),
+        MirrorCommand::Sync { name, timeout } => sync(&client, &name, timeout),
+        MirrorCommand::Verify(selection) => verify::run(&client, &selection),
+        MirrorCommand::Promote(args) => takeover::promote(&client, &args),
+        MirrorCommand::Failover { selection, confirm } => takeover::fail_over(&client, &selection, confirm),
+        MirrorCommand::Resync { name, topics, confirm } => {
+            Replacement::Resync.run(&client, &name, topics.as_deref(), confirm)
+        }
+        MirrorCommand::Attach { name, topics, confirm } => {
+            Replacement::Attach.run(&client, &name, topics.as_deref(), confirm)
+        }
+        MirrorCommand::Delete { name, delete_topics, confirm } => delete(&client, &name, delete_topics, confirm),
+    }
+}
+
+fn create(client: &ClientArgs, CreateArgs { name, topics, groups, acls, rate, dry_run }: CreateArgs) -> Outcome {
+    let settings = MirrorSettings { topics, groups, copies_acls: acls, rate, is_paused: false };
+    let admin = client.connect()?;
+    if dry_run && admin.mirrors()?.iter().any(|mirror| mirror.name == name) {
+        return Err(format!("The mirror {name} exists. Change it with `corelog mirror alter`").into());
+    }
+    let found = admin.create_mirror(&name, &settings, dry_run)?;
+    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics } = &found;
+    if dry_run && *source_cluster_id == admin.cluster()?.cluster_id {
+        let remedy = format!("Check bootstrap.servers in {name}.properties");
+        return Err(format!("The source has the id of this cluster, {source_cluster_id}. {remedy}").into());
+    }
+    if *topics == 0 {
+        note(
+            "Warning: no topic of the source matches --topics. The expression must match a whole name, and the \
+             mirror's user needs Read and DescribeConfigs on the topics.",
+        );
+    }
+    if *conflicts > 0 {
+        note(&format!(
+            "Warning: the mirror ignores {} that this cluster has too: {}. Delete the topics here, or set \
+             read.only=true on them and use `corelog mirror attach` or `resync`.",
+            count(conflicts, "topic"),
+            some_of(conflicting_topics, *conflicts)
+        ));
+    }
+    client.print(&json!({ "dry_run": dry_run, "name": name, "settings": settings, "source": found }), |_| {
+        let ending = match dry_run {
+            true => DRY_RUN.to_owned(),
+            false => format!("Created mirror {name}. Follow it with `corelog mirror status {name}`."),
+        };
+        format!(
+            "The source, cluster {source_cluster_id}, has {} with {}.\n{}\n{ending}",
+            count(topics, "matching topic"),
+            count(partitions, "partition"),
+            status::describe_settings(&settings)
+        )
+    });
+    SUCCESS
+}
+
+fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
+    let name = &args.name;
+    let admin = client.connect()?;
+    let status = admin.mirror(name)?;
+    let before = &status.settings;
+    let after = MirrorSettings {
+        topics: args.topics.unwrap_or_else(|| before.topics.clone()),
+        groups: args.groups.or_else(|| before.groups.clone()).filter(|_| !args.no_groups),
+        copies_acls: (before.copies_acls || args.acls) && !args.no_acls,
+        rate: args.rate.or(before.rate).filter(|_| !args.no_rate),
+        is_paused: (before.is_paused || args.pause) && !args.resume,
+    };
+    for (flag, pattern) in [("--topics", Some(&after.topics)), ("--groups", after.groups.as_ref())] {
+        if let Some(Err(reason)) = pattern.map(|pattern| Pattern::compile(pattern)) {
+            return Err(Failure::usage(format!("{flag} is not a valid regular expression: {reason}")));
+        }
+    }
+    if !args.dry_run {
+        admin.alter_mirror(name, before, &after, args.resume)?;
+    }
+    client.print(&json!({ "dry_run": args.dry_run, "name": name, "settings": after }), |_| {
+        let mut lines = vec![status::describe_settings(&after)];
+        if after.is_paused {
+            lines.push("The mirror is paused. The source's retention can delete records that are not copied.".into());
+        }
+        if args.resume && status.partitions.stopped > 0 {
+            lines
+                .push(format!("The checks of {} are repeated.", count(status.partitions.stopped, "stopped partition")));
+        }
+        lines.push(if args.dry_run { DRY_RUN.to_owned() } else { format!("Changed mirror {name}.") });
+        lines.join("\n")
+    });
+    SUCCESS
+}
+
+/// Waits for a round that has begun after this command (mirroring M14: a round's offsets follow its records).
+fn sync(client: &ClientArgs, name: &str, timeout: Duration) -> Outcome {
+    let deadline = now() + timeout;
+    let admin = client.connect()?.with_timeout(REQUEST_TIMEOUT);
+    let first = admin.mirror(name)?;
+    let mut progress = Progress::with_hint("Ctrl-C ends the wait, and the mirror continues.".to_owned());
+    let mut status = first.clone();
+    // The first status may be older than this command, and so miss a round that has begun. Any later status is newer,
+    // and differs from the first at least in its ages.
+    let mut last_earlier_round = None;
+    while last_earlier_round.is_none_or(|round| status.completed_round <= round) {
+        let obstacles = obstacles(&status);
+        if now() >= deadline {
+            let failure = format!(
+                "The mirror {name} has not caught up within {}: {}. Run the command again, or raise --timeout.",
+                duration(timeout),
+                describe_wait(&status)
+            );
+            return Err(Vec::from_iter([failure].into_iter().chain(obstacles)).join("\n").into());
+        }
+        let total = status::total(status.partitions).max(1);
+        // No partition blocks before the round has read the source, but none is done either.
+        let done = if status.blocking == 0 { 0 } else { total.saturating_sub(status.blocking) };
+        let amounts = (done as u64, total as u64);
+        progress.show_and_wait(amounts, &describe_wait(&status), obstacles.as_ref());
+        status = admin.mirror(name)?;
+        if status != first {
+            last_earlier_round.get_or_insert(status.round.max(first.round));
+        }
+    }
+    drop(progress);
+    client.print(&status, |status| {
+        let groups = match status.settings.groups {
+            Some(_) => {
+                let copied = count(status.groups.saturating_sub(status.groups_in_use), "group");
+                format!("It has copied the offsets of {copied}.")
+            }
+            None => format!("It copies no group offsets; see `corelog mirror alter {name} --groups`."),
+        };
+        let summary = match status.is_finished {
+            true => format!("The topics of mirror {name} are writable, so it copies no more records. {groups}"),
+            false => format!("The mirror {name} has the records that the source had when this command began. {groups}"),
+        };
+        let notes = [status::describe_groups_in_use(status), obstacles(status), status::describe_ignored(status)];
+        Vec::from_iter([summary].into_iter().chain(notes.into_iter().flatten())).join("\n")
+    });
+    SUCCESS
+}
+
+fn describe_wait(status: &MirrorStatus) -> String {
+    match status.blocking {
+        0 => "waiting for the source's next offsets".to_owned(),
+        blocking => format!("waiting for records or transactions of {}", some_of(&status.some_blocking, blocking)),
+    }
+}
+
+/// Returns one line for each cause that keeps a mirror from catching up, or `None` if there is none.
+fn obstacles(status: &MirrorStatus) -> Option<String> {
+    let lines = Vec::from_iter(status::describe_pause(status).into_iter().chain(status::describe_problems(status)));
+    (!lines.is_empty()).then(|| lines.join("\n"))
+}
+
+fn delete(client: &ClientArgs, name: &str, deletes_topics: bool, confirm: ConfirmArgs) -> Outcome {
+    let admin = client.connect()?;
+    let mut copies = admin.mirror_topics(name)?;
+    copies.retain(is_copy);
+    let names = Vec::from_iter(copies.iter().map(|topic| topic.name.as_str()));
+    let mut proceeds = !confirm.dry_run;
+    if !copies.is_empty() {
+        if !deletes_topics {
+            return Err(format!(
+                "The mirror {name} still copies {}. Keep its topics with `corelog mirror promote` or `failover`, or \
+                 add --delete-topics",
+                some_of(&names, names.len())
+            )
+            .into());
+        }
+        let offsets = |topic: &TopicStatus| -> Option<u64> {
+            topic.partitions.iter().map(|partition| Some(partition.end?.max(0) as u64)).sum()
+        };
+        let row = |it: &TopicStatus| {
+            [it.name.clone(), number(it.partitions.len()), status::topic_state(it).to_owned(), max_records(offsets(it))]
+        };
+        client.say(&short_table(["TOPIC", "PARTITIONS", "STATE", "DELETES"], copies.iter().map(row)));
+        if copies.iter().any(|topic| has_state(topic, State::Stopped)) {
+            client.say("Warning: a stopped partition may have records that the source no longer has.");
+        }
+        let records = max_records(copies.iter().map(offsets).sum());
+        proceeds =
+            confirm.confirm(&format!("Delete mirror {name} and {} with {records}?", count(names.len(), "topic")))?;
+    }
+    if proceeds {
+        // Without a plan, a topic that the mirror has added meanwhile must not be deleted unasked.
+        admin.delete_mirror(name, deletes_topics && (confirm.yes || !copies.is_empty()))?;
+    }
+    client.print(&json!({ "dry_run": !proceeds, "name": name, "deleted_topics": names }), |_| match names.len() {
+        _ if !proceeds => DRY_RUN.to_owned(),
+        0 => format!("Deleted mirror {name}. Its topics stay."),
+        deleted => format!("Deleted mirror {name} and {}.", count(deleted, "topic")),
+    });
+    SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    fn parse(words: &str) -> Option<MirrorCommand> {
+        match Cli::try_parse_from(["corelog", "mirror"].into_iter().chain(words.split(' '))).ok()?.command? {
+            Command::Mirror(family) => Some(family.command),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn sync_has_its_own_default_timeout() {
+        for (words, seconds) in [("sync m", 600), ("sync m --timeout 5s", 5), ("--timeout 7s sync m", 7)] {
+            let Some(MirrorCommand::Sync { timeout, .. }) = parse(words) else { panic!("{words}") };
+            assert_eq!(timeout.as_secs(), seconds, "{words}");
+        }
+    }
+
+    #[test]
+    fn contradictory_flags_are_rejected() {
+        assert!(parse("alter m --pause --no-rate --groups g").is_some());
+        for words in ["alter m", "alter m --dry-run", "alter m --pause --resume", "promote m --cancel --topics t"] {
+            assert!(parse(words).is_none(), "{words}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Tests `corelog mirror` between two single-node brokers.
+
+use std::fs;
+use std::io::Read;
+
+use flate2::read::GzDecoder;
+use serde_json::{Value, json};
+
+use crate::broker::{Broker, Folder, await_some};
+use crate::cli::Cli;
+use crate::commands::{numbers, produce, single_node};
+use crate::security::{start, write_file};
+use crate::staging::{OPEN_BY_DEFAULT, WITH_ACLS};
+
+/// A broker whose `--mirror-dir` is the directory `mirrors` in its folder.
+struct Site {
+    broker: Broker,
+    cli: Cli,
+    folder: Folder,
+}
+
+impl Site {
+    /// `flags` are separated by spaces.
+    fn start(test: &str, flags: &str) -> Site {
+        let folder = Folder::new(test);
+        fs::create_dir(folder.path("mirrors")).expect("the folder is writable");
+        let flags = format!("--listen 127.0.0.1:0 --mirror-dir mirrors {flags}");
+        let broker = start(&folder, flags.trim_end()).expect("the broker starts");
+        Site { cli: Cli::new(broker.address), broker, folder }
+    }
+
+    fn write_source(&self, mirror: &str, address: impl std::fmt::Display, settings: &str) {
+        let text = format!("bootstrap.servers={address}\n{settings}");
+        write_file(&self.folder, &format!("mirrors/{mirror}.properties"), &text);
+    }
+
+    fn committed(&self, group: &str) -> Value {
+        self.cli.json(&format!("group describe {group}"))["partitions"][0]["committed"].clone()
+    }
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "expected {parts:?} in:\n{text}");
+}
+
+#[test]
+fn topics_and_groups_move_to_another_cluster_and_back() {
+    let old = Site::start("mirror-old", "");
+    let new = Site::start("mirror-new", "");
+    new.write_source("move", old.broker.address, "");
+    old.write_source("back", new.broker.address, "");
+    old.cli.ok("topic create orders -p 2");
+    old.cli.ok("topic create prices -c cleanup.policy=compact");
+    old.cli.ok("topic create other");
+    produce(&old.cli, "orders -p 0", numbers(0..10));
+    produce(&old.cli, "prices --key-separator :", "a:1\nb:2\na:3\n");
+
+    let create = "mirror create move --topics orders|prices --groups .*";
+    assert_has(&new.cli.ok(&format!("{create} --dry-run")), &["2 matching topics with 3 partitions", "Dry run"]);
+    assert_eq!(new.cli.json("mirror status"), json!([]));
+    new.cli.ok(create);
+    new.cli.fails(create, 1, "exists");
+    produce(&old.cli, "orders -p 0", numbers(10..20));
+    old.cli.ok("group seek billing --topic orders:0 --to 15 --yes");
+    assert_has(&new.cli.ok("mirror sync move --timeout 1m"), &["the offsets of 1 group"]);
+    assert_eq!(new.committed("billing"), 15);
+    assert_eq!(new.cli.ok("topic consume orders"), numbers(0..20));
+
+    let status = new.cli.json("mirror status move");
+    assert_eq!([&status["topics"], &status["partitions"]["mirroring"]], [2, 3], "{status}");
+    assert_has(&new.cli.ok("mirror status"), &["move", "mirroring"]);
+    assert_has(&new.cli.ok("mirror status move --partitions"), &["orders-1", "prices-0"]);
+    assert_has(&new.cli.ok("mirror verify move"), &["23 offsets in 3 partitions", "matches the source"]);
+    new.cli.fails("mirror verify move --topics other", 1, "matches no topic");
+    assert_has(&new.cli.run_with_input("topic produce orders", b"early").expect_status(1).stderr, &["mirror"]);
+    assert_eq!(new.cli.json("mirror alter move --rate 10MiB/s")["settings"]["rate"], 10 << 20);
+    new.cli.fails("mirror delete move", 1, "--delete-topics");
+    assert_has(&new.cli.ok("mirror failover move --dry-run"), &["aborted in another", "Dry run"]);
+
+    new.cli.fails("mirror promote move", 2, "--yes");
+    new.cli.ok("mirror promote move --yes --no-wait");
+    await_some("the promotion to ask for a fence", || {
+        new.cli.run("mirror status move").stdout.contains("still accepts producers").then_some(())
+    });
+    new.cli.ok("mirror promote move --cancel");
+    for topic in ["orders", "prices"] {
+        old.cli.ok(&format!("topic alter {topic} -c read.only=true"));
+    }
+    assert_has(&new.cli.ok("mirror promote move --yes"), &["Promoted 2 topics with 3 partitions"]);
+    produce(&new.cli, "orders -p 0", numbers(20..25));
+    new.cli.ok("mirror verify move");
+
+    let created = old.cli.run("mirror create back --topics orders|prices").expect_status(0);
+    assert_has(&created.stderr, &["ignores 2 topics", "orders, prices"]);
+    assert_has(&old.cli.ok("mirror attach back --yes"), &["Attached 2 topics"]);
+    await_some("the new records to return", || {
+        (old.cli.run("topic consume orders").stdout == numbers(0..25)).then_some(())
+    });
+    old.cli.ok("mirror verify back");
+
+    new.cli.ok("mirror delete move");
+    assert_eq!(new.cli.ok("topic consume orders"), numbers(0..25));
+    drop(new);
+    assert_has(&old.cli.ok("mirror failover back --topics orders --yes"), &["CUT", "orders-1"]);
+    produce(&old.cli, "orders -p 0", numbers(25..30));
+    old.cli.fails("mirror delete back --delete-topics", 2, "--yes");
+    assert_eq!(old.cli.json("mirror delete back --delete-topics --yes")["deleted_topics"], json!(["prices"]));
+    assert_eq!(old.cli.json("mirror status"), json!([]));
+    assert_eq!(old.cli.ok("topic consume orders"), numbers(0..30));
+}
+
+#[test]
+fn bad_input_is_explained_and_reveals_no_secret() {
+    const RIGHT: &str = "right-hunter2";
+    const WRONG: &str = "wrong-hunter2";
+    let create = "mirror create m --topics .*";
+    let (folder, broker, cli) = single_node("mirror-no-dir");
+    cli.fails(create, 1, "--mirror-dir");
+    broker.stop();
+    let refusal = start(&folder, "--listen 127.0.0.1:0 --mirror-dir missing").err().expect("the broker does not start");
+    assert_has(&refusal, &["--mirror-dir missing", "existing directory"]);
+
+    let folder = Folder::new("mirror-sasl-source");
+    write_file(&folder, "users", &format!("copier={RIGHT}\n"));
+    let source = start(&folder, "--listen SASL_PLAINTEXT://127.0.0.1:0 --scram-users users").expect("it starts");
+    let site = Site::start("mirror-bad-input", &[WITH_ACLS, OPEN_BY_DEFAULT].concat().join(" "));
+    let cli = &site.cli;
+    let fails = |words: &str, parts: &[&str]| {
+        let ran = cli.run(words).expect_status(1);
+        assert_has(&ran.stderr, parts);
+        assert!(!format!("{ran:?}").contains("hunter2") && !ran.stderr.contains("may have been made"), "{ran:#?}");
+    };
+    let login = |password: &str| {
+        let jaas = format!("sasl.jaas.config=ScramLoginModule required username=copier password=\"{password}\";");
+        format!("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\n{jaas}")
+    };
+    fails(create, &["mirrors/m.properties", "bootstrap.servers"]);
+    fails("mirror create ../m --topics .*", &["The name of a mirror"]);
+    fails("mirror create m --topics *", &["regular expression"]);
+    fails("mirror status m", &["There is no mirror m"]);
+    site.write_source("m", "no-port", &login(RIGHT));
+    fails(create, &["mirrors/m.properties", "HOST:PORT"]);
+    site.write_source("m", source.address, &login(WRONG));
+    fails(create, &["password"]);
+    site.write_source("m", "127.0.0.1:1", &login(RIGHT));
+    fails(create, &["127.0.0.1:1"]);
+    site.write_source("m", site.broker.address, "");
+    fails(create, &["the id of this cluster"]);
+    fails(&format!("{create} --dry-run"), &["the id of this cluster"]);
+
+    site.write_source("m", source.address, &login(RIGHT));
+    assert_has(&cli.run(create).expect_status(0).stderr, &["no topic of the source matches"]);
+    await_some("the status to report the problem", || (cli.run("mirror status").status == 3).then_some(()));
+    let archive = site.folder.path("bundle.tar.gz");
+    cli.ok(&format!("bundle -o {}", archive.display()));
+    let mut bundle = Vec::new();
+    GzDecoder::new(&fs::read(archive).unwrap()[..]).read_to_end(&mut bundle).unwrap();
+    for text in [String::from_utf8_lossy(&bundle).into_owned(), cli.run("mirror status m --json").stdout] {
+        assert!(!text.contains("hunter2"));
+    }
+
+    cli.ok("acl set --user * --cluster --operation describe");
+    await_some("the ACL to apply", || cli.run("mirror alter m --no-rate").stderr.contains("denied").then_some(()));
+    cli.json("mirror status m");
+    for words in ["mirror create n --topics .*", "mirror create n --topics .* --dry-run", "mirror delete m"] {
+        fails(words, &["needs Alter on the cluster"]);
+    }
+    for log in [site.broker.log(), source.log()] {
+        assert!(!log.contains("hunter2"), "{log}");
+    }
+}

@@ -25,6 +25,7 @@ use engine::memory::{Class as Memory, MemoryBudget};
 use engine::metadata::MetadataImage;
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
+use engine::mirror::{NodeMirrors, SourceConfig, SourceConfigs};
 use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 use watch::InvariantMonitor;
@@ -78,13 +79,24 @@ impl Cluster {
     }
 
     /// Creates one broker per entry, with node ids starting at 1.
-    pub(crate) fn with_brokers(world: World, brokers: Vec<(BrokerOptions, Rc<Cell<bool>>)>) -> Cluster {
-        let world = Rc::new(world);
+    pub(crate) fn with_brokers(world: impl Into<Rc<World>>, brokers: Vec<(BrokerOptions, Rc<Cell<bool>>)>) -> Cluster {
+        let world = world.into();
         let broker = |(node_id, (options, ready))| Broker::new(&world, node_id, options, ready);
         let brokers: Vec<Broker> = (1..).zip(brokers).map(broker).collect();
-        let watches: Vec<_> = brokers.iter().map(|broker| broker.watch.clone()).collect();
-        world.watch(watch::CHECK_INTERVAL, move |now| watches.iter().for_each(|watch| watch.check(now)));
+        watch_invariants(&world, &brokers);
         Cluster { brokers, clients: world.add_node() }
+    }
+
+    /// Lets the later runs of this cluster's brokers mirror `source`, which is in the same world.
+    pub(crate) fn allow_mirror_of(&self, source: &Cluster) {
+        self.set_mirror_source(source.brokers.iter().map(|broker| broker.address).collect());
+        watch_invariants(&self.world, self.brokers.iter().chain(&source.brokers));
+    }
+
+    /// Sets the bootstrap servers of every mirror in the later runs of the brokers.
+    pub(crate) fn set_mirror_source(&self, addresses: Vec<SocketAddr>) {
+        let source = Arc::new(MirrorSource(addresses));
+        self.brokers.iter().for_each(|broker| *broker.mirror_source.borrow_mut() = Some(source.clone()));
     }
 
     pub(crate) fn brokers(&self) -> &[Broker] {
@@ -117,6 +129,24 @@ impl Cluster {
     }
 }
 
+/// Makes `world` check the invariants of `brokers`, and of no others.
+fn watch_invariants<'a>(world: &World, brokers: impl IntoIterator<Item = &'a Broker>) {
+    let watches: Vec<_> = brokers.into_iter().map(|broker| broker.watch.clone()).collect();
+    world.watch(watch::CHECK_INTERVAL, move |now| watches.iter().for_each(|watch| watch.check(now)));
+}
+
+/// Stands in for the files in `--mirror-dir`.
+struct MirrorSource(Vec<SocketAddr>);
+
+impl SourceConfigs for MirrorSource {
+    fn load(&self, _: &str) -> Result<SourceConfig, String> {
+        Ok(SourceConfig {
+            bootstrap: self.0.iter().map(|address| (address.ip().to_string(), address.port())).collect(),
+            security: Arc::new(engine::client::security::Security { tls: None, credentials: None }),
+        })
+    }
+}
+
 impl Deref for Cluster {
     type Target = Broker;
 
@@ -144,6 +174,7 @@ pub(crate) struct Broker {
     deletion_step_bytes: Cell<u64>,
     /// The object store of the broker's later runs.
     pub(crate) remote_store: RefCell<Option<SimStore>>,
+    mirror_source: RefCell<Option<Arc<dyn SourceConfigs>>>,
     /// The disk limit of the broker's later runs.
     pub(crate) max_disk: Cell<Option<MaxDisk>>,
     /// True between `fill_disks` and `restore_disk_space`.
@@ -171,6 +202,7 @@ impl Broker {
             journal_dir: Cell::new(JOURNAL_DIRS[0]),
             journal_dir_runs: Cell::new(0),
             remote_store: RefCell::default(),
+            mirror_source: RefCell::default(),
             max_disk: Cell::new(None),
             has_full_disk: Cell::new(false),
             deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
@@ -293,7 +325,10 @@ impl Broker {
             node: Arc::new(node),
             security,
             has_volatile_storage: false,
-            shared: SharedState::default(),
+            shared: SharedState {
+                mirrors: Arc::new(NodeMirrors::new(self.mirror_source.borrow().clone())),
+                ..SharedState::default()
+            },
         });
         *self.current_config.borrow_mut() = Some(config.clone());
         self.watch.reset();

@@ -152,6 +152,13 @@ const COMBINED: WorkloadSpec = WorkloadSpec {
     corrupts_disk: false,
 };
 
+/// The combined workload on a cluster that is mirrored, and after a promotion or a failover on its mirror.
+const MIRRORED: WorkloadSpec = WorkloadSpec {
+    test: "mirror_takes_over_from_its_source",
+    run_seed: replicated::combined::mirrored::run_seed,
+    ..COMBINED
+};
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -254,6 +261,11 @@ mod cluster_seeds {
     #[test]
     fn features_work_in_combination() {
         check_workload(COMBINED, 6);
+    }
+
+    #[test]
+    fn mirror_takes_over_from_its_source() {
+        check_workload(MIRRORED, 2);
     }
 
     #[test]

@@ -222,6 +222,31 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
 }
 
 #[test]
+fn planted_bugs_of_mirroring_are_found_by_scenarios() {
+    use crate::replicated::mirrored::scenarios as mirror;
+    const DIFFERS: &str = "the copy differs";
+    assert_detected(&[
+        (Bug::MirrorAppendsAfterStaleCheck, mirror::pause_during_an_append, DIFFERS),
+        (Bug::MirrorFillsEmptyResponse, mirror::share_a_small_response, DIFFERS),
+        (Bug::MirrorWritesLocalMarker, mirror::send_a_marker_to_a_copy, DIFFERS),
+        (Bug::MirrorStartsAtResumeOffset, mirror::follow_the_log_start, DIFFERS),
+        (Bug::MirrorStartNotRetried, mirror::follow_the_log_start, DIFFERS),
+        (Bug::MirrorSkipKeepsTransactions, mirror::skip_an_open_transaction, DIFFERS),
+        (Bug::MirrorSkipsDivergenceCheck, mirror::elect_an_unclean_source_leader, "spliced"),
+        (Bug::MirrorMatchesTopicByName, mirror::recreate_the_source_topic, "spliced"),
+        (Bug::MirrorIgnoresCompaction, mirror::miss_a_tombstone, "waiting for a stop"),
+        (Bug::MirrorOffsetsAtHighWatermark, mirror::commit_with_open_output, "ahead of the output"),
+        (Bug::MirrorOverwritesCommit, mirror::commit_on_both_sides, "rewound"),
+        (Bug::MirrorSealsWithoutReset, mirror::reuse_a_producer_id, "taken for a duplicate"),
+        (Bug::MirrorResetDropsDrainedState, mirror::crash_after_sealing, "aborted records"),
+        (Bug::MirrorWritableBeforeCommit, mirror::seal_with_a_paused_follower, "before its markers"),
+        (Bug::MirrorPromotesOnOldWatermark, mirror::promote_during_writes, "the tail is lost"),
+        (Bug::MirrorAttachesBeyondCut, mirror::fail_back, "the attach has the wrong result"),
+        (Bug::MirrorLooksUpSourceEpoch, mirror::ask_for_a_source_epoch, "reads the log again"),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_groups_are_found_by_scenarios() {
     use crate::wire::{groups, share_groups::starts};
     assert_detected(&[

@@ -14,6 +14,7 @@ pub(crate) mod disk_limit;
 mod known;
 mod lag;
 mod load;
+pub(crate) mod mirrored;
 mod nemesis;
 pub(crate) mod operations;
 mod rolling;
@@ -125,7 +126,7 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option
     outcome(&cluster, &clients, nemesis)
 }
 
-fn cluster_of(world: World, options: Vec<BrokerOptions>) -> Cluster {
+fn cluster_of(world: impl Into<Rc<World>>, options: Vec<BrokerOptions>) -> Cluster {
     let cluster = Cluster::with_brokers(
         world,
         options.into_iter().map(|broker_options| (broker_options, Rc::new(Cell::new(false)))).collect(),

@@ -9,6 +9,7 @@
 //! | [`producers`], [`consumers`], [`share_consumer`], [`operator`] | The clients |
 //! | [`dead_letters`] | The check that each rejected record has a dead letter |
 //! | [`audit`] | The checks after the faults have stopped |
+//! | [`mirrored`] | The same workload on a cluster that is mirrored, and then on its mirror |
 //!
 //! A seed runs one cluster, or with [`Feature::Restore`] up to three, each of which restores its predecessor from the
 //! remote store. The last cluster passes through every [`Phase`].
@@ -26,6 +27,7 @@ mod disk_limit;
 pub(crate) mod features;
 mod history;
 mod membership;
+pub(crate) mod mirrored;
 mod operator;
 mod producers;
 mod restore;
@@ -92,23 +94,31 @@ pub(crate) fn run_single_node(number: u64) -> Outcome {
 
 fn run_with(number: u64, mut rng: TestRng, brokers: usize) -> Outcome {
     let features = Features::choose(&mut rng, brokers);
+    let faults = choose_faults(number, &mut rng, &features);
+    let clusters = if features.has(Feature::Restore) { *rng.pick(&[2, 2, 2, 3]) } else { 1 };
+    let layout = Layout::choose(&mut rng, features, brokers);
+    tracing::info!(?layout, clusters, "combined workload");
+    let history = Rc::new(RefCell::new(History::new(faults.clock_jump > 0.0)));
+    let mut seed = Seed::new(number, rng, Rc::new(layout), faults, history);
+    for generation in 0..clusters {
+        seed.run_cluster(generation, clusters);
+    }
+    seed.into_outcome()
+}
+
+fn choose_faults(number: u64, rng: &mut TestRng, features: &Features) -> Faults {
     let mut faults = Faults::swarm(number, false);
     if features.has(Feature::Shortages) {
         faults.no_descriptors = 0.0002 * rng.below(100) as f64;
         faults.no_memory = 0.00001 * rng.below(100) as f64;
     }
-    let clusters = if features.has(Feature::Restore) { *rng.pick(&[2, 2, 2, 3]) } else { 1 };
-    let has_store = features.has(Feature::Tiering) || features.has(Feature::Restore);
-    let layout = Layout::choose(&mut rng, features, brokers);
-    tracing::info!(?layout, clusters, "combined workload");
-    let mut seed = Seed {
-        number,
-        rng,
-        history: Rc::new(RefCell::new(History::new(faults.clock_jump > 0.0))),
-        layout: Rc::new(layout),
-        faults,
-        tiering: has_store.then(|| Tiering::new(number)),
-        outcome: Outcome {
+    faults
+}
+
+impl Seed {
+    fn new(number: u64, rng: TestRng, layout: Rc<Layout>, faults: Faults, history: Rc<RefCell<History>>) -> Seed {
+        let has_store = layout.features.has(Feature::Tiering) || layout.features.has(Feature::Restore);
+        let outcome = Outcome {
             summary: Summary { acknowledged: 0, read: 0, sent: 0 },
             crashes: 0,
             starts: 0,
@@ -118,36 +128,31 @@ fn run_with(number: u64, mut rng: TestRng, brokers: usize) -> Outcome {
             trace: 0,
             virtual_time: Duration::ZERO,
             tally: BTreeMap::new(),
-        },
-    };
-    for generation in 0..clusters {
-        seed.run_cluster(generation, clusters);
+        };
+        Seed { number, rng, history, layout, faults, tiering: has_store.then(|| Tiering::new(number)), outcome }
     }
-    let history = seed.history.borrow();
-    seed.outcome.summary = history.summary();
-    seed.outcome.tally.extend(history.occurred.iter().map(|feature| (feature.name(), 1)));
-    seed.outcome
-}
 
-impl Seed {
+    fn into_outcome(mut self) -> Outcome {
+        let history = self.history.borrow();
+        self.outcome.summary = history.summary();
+        self.outcome.tally.extend(history.occurred.iter().map(|feature| (feature.name(), 1)));
+        self.outcome
+    }
+
     fn has(&self, feature: Feature) -> bool {
         self.layout.features.has(feature)
     }
 
     /// Runs cluster number `generation` of `clusters`, until it is lost or has passed all checks.
     fn run_cluster(&mut self, generation: u64, clusters: u64) {
-        let cluster = Rc::new(self.build_cluster(generation));
-        let mut clients = Clients::new(cluster.world.seed(), addresses(&cluster), &[], (1, 1), &mut self.rng);
-        let unshared = Rc::get_mut(&mut clients).expect("no client runs yet");
-        unshared.loses_disks = self.has(Feature::DiskReplacement);
-        unshared.runs_admin.set(false);
-        self.tiering.iter().for_each(|tiering| tiering.attach(&cluster, &clients));
-        let workload = Workload::new(&cluster, &clients, &self.layout, &self.history, generation);
-        let mut nemesis = Nemesis::new(&cluster, &clients, TestRng::new(cluster.world.seed(), 1));
-        nemesis.builds = Builds::new(cluster.world.seed(), self.has(Feature::Upgrade));
-        nemesis.shards = self.layout.fixed_shards;
-        nemesis.begin();
-        let mut run = ClusterRun { seed: self, cluster: &cluster, workload: &workload, nemesis };
+        let world = World::new(self.number + (generation << 32), self.faults.clone());
+        let cluster = Rc::new(self.build_cluster(Rc::new(world), generation));
+        let workload = self.build_workload(&cluster, generation);
+        let mut run = ClusterRun::begin(self, &cluster, &workload);
+        run.wait_for_startup();
+        if generation > 0 {
+            run.restore();
+        }
         run.set_up();
         run.inject_faults(FAULTS / clusters + 2);
         match generation + 1 < clusters {
@@ -157,8 +162,17 @@ impl Seed {
         run.record_outcome();
     }
 
-    fn build_cluster(&mut self, generation: u64) -> Cluster {
-        let world = World::new(self.number + (generation << 32), self.faults.clone());
+    fn build_workload(&mut self, cluster: &Rc<Cluster>, generation: u64) -> Rc<Workload> {
+        let seed = self.number + (generation << 32);
+        let mut clients = Clients::new(seed, addresses(cluster), &[], (1, 1), &mut self.rng);
+        let unshared = Rc::get_mut(&mut clients).expect("no client runs yet");
+        unshared.loses_disks = self.has(Feature::DiskReplacement);
+        unshared.runs_admin.set(false);
+        self.tiering.iter().for_each(|tiering| tiering.attach(cluster, &clients));
+        Workload::new(cluster, &clients, &self.layout, &self.history, generation)
+    }
+
+    fn build_cluster(&mut self, world: Rc<World>, generation: u64) -> Cluster {
         let mut options: Vec<_> = (0..self.layout.brokers).map(|_| broker_options(&mut self.rng)).collect();
         let has_bypass = self.has(Feature::JournalBypass);
         for options in &mut options {
@@ -232,7 +246,17 @@ struct ClusterRun<'a> {
     nemesis: Nemesis<'a>,
 }
 
-impl ClusterRun<'_> {
+impl<'a> ClusterRun<'a> {
+    /// Starts the brokers.
+    fn begin(seed: &'a mut Seed, cluster: &'a Rc<Cluster>, workload: &'a Rc<Workload>) -> ClusterRun<'a> {
+        let number = seed.number + (workload.generation << 32);
+        let mut nemesis = Nemesis::new(cluster, &workload.clients, TestRng::new(number, 1));
+        nemesis.builds = Builds::new(number, seed.has(Feature::Upgrade));
+        nemesis.shards = seed.layout.fixed_shards;
+        nemesis.begin();
+        ClusterRun { seed, cluster, workload, nemesis }
+    }
+
     /// Restarts failed brokers until `pending` returns `None`. Otherwise it describes the work that has not ended.
     fn wait(&mut self, mut pending: impl FnMut(&mut Self) -> Option<String>) {
         let began = self.cluster.world.now();
@@ -255,24 +279,28 @@ impl ClusterRun<'_> {
         self.wait(|run| run.workload.unfinished_clients());
     }
 
-    /// Restores the previous cluster if there is one, creates the topics, and starts the clients.
-    fn set_up(&mut self) {
+    fn wait_for_startup(&mut self) {
         self.wait(|run| (!run.cluster.brokers().iter().all(|it| it.is_ready())).then(|| "startup".to_owned()));
-        let random_faults = self.seed.faults.clone();
-        if self.workload.generation > 0 {
-            self.workload.spawn("restore", Phase::Setup, restore::restore);
-            // Faults interrupt the restore, which is then repeated.
-            self.nemesis.is_restoring = true;
-            for _ in 0..self.seed.rng.below(3) {
-                self.cluster.world.run_for(ms(self.seed.rng.below(300)));
-                self.nemesis.inject_fault();
-            }
-            self.enter(Phase::Setup);
-            self.nemesis.is_restoring = false;
+    }
+
+    /// Restores the previous cluster.
+    fn restore(&mut self) {
+        self.workload.spawn("restore", Phase::Setup, restore::restore);
+        // Faults interrupt the restore, which is then repeated.
+        self.nemesis.is_restoring = true;
+        for _ in 0..self.seed.rng.below(3) {
+            self.cluster.world.run_for(ms(self.seed.rng.below(300)));
+            self.nemesis.inject_fault();
         }
+        self.enter(Phase::Setup);
+        self.nemesis.is_restoring = false;
+    }
+
+    /// Creates the topics and starts the clients.
+    fn set_up(&mut self) {
         self.workload.spawn("setup", Phase::Setup, topics::set_up);
         self.enter(Phase::Setup);
-        self.cluster.world.set_faults(random_faults);
+        self.cluster.world.set_faults(self.seed.faults.clone());
         self.workload.phase.set(Phase::Faults);
         self.workload.start_clients();
         self.cluster.world.run_for(ms(self.seed.rng.between(500, 4_000)));

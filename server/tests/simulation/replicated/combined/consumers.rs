@@ -62,7 +62,7 @@ pub(super) async fn fetch(
         ..Default::default()
     };
     let topics = positions.chunk_by(|one, next| one.0.id.topic_id == next.0.id.topic_id).map(|of_topic| FetchTopic {
-        topic_id: of_topic[0].0.id.topic_id,
+        topic_id: of_topic[0].0.view.topic_id,
         partitions: of_topic.iter().map(partition).collect(),
         ..Default::default()
     });
@@ -78,7 +78,7 @@ pub(super) async fn fetch(
     let response: FetchResponse<'_> = reply.message();
     require(response.error_code == 0)?;
     let result = |(target, offset): &(Target, i64)| {
-        let topics = response.responses.iter().filter(|topic| topic.topic_id == target.id.topic_id);
+        let topics = response.responses.iter().filter(|topic| topic.topic_id == target.view.topic_id);
         let data = topics.flat_map(|topic| &topic.partitions).find(|it| it.partition_index == target.id.partition);
         check_partition(workload, target.id, *offset, data.expect("every partition is answered"), is_read_committed)
     };
@@ -104,9 +104,15 @@ fn check_partition(
         data.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let bytes: Vec<u8> = data.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
     let mut records = BTreeMap::new();
+    let mut first = offset;
     let mut next = offset;
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
         next = batch.last_offset() + 1;
+        // A mirror covers the offsets that its source has deleted with a reset marker and fillers, and deletes those.
+        let is_cover = batch.record_count() == 0 || batch.producer_id() == i64::MAX;
+        if workload.is_mirror.get() && is_cover && history.may_start_at(id, next, workload.now_ms()) {
+            first = next;
+        }
         let begun = (batch.producer_id(), 0)..=(batch.producer_id(), batch.last_offset());
         let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();
         if batch.attributes().is_control() {
@@ -121,9 +127,23 @@ fn check_partition(
         }
     }
     history.observe_ends(id, data.last_stable_offset, data.high_watermark);
-    history.observe_read(id, offset..next, &records, is_read_committed);
+    history.observe_read(id, first..next, &records, is_read_committed);
     history.observe_start(id, data.log_start_offset, workload.now_ms());
     Fetched::Records { records, next, high_watermark: data.high_watermark }
+}
+
+/// Returns the offset that `group` has committed in the partition, or −1.
+pub(super) async fn committed_offset(router: &mut Router, group: &str, id: PartitionId) -> Result<i64, ConnectionLost> {
+    let topic =
+        OffsetFetchRequestTopics { topic_id: id.topic_id, partition_indexes: vec![id.partition], ..Default::default() };
+    let entry = OffsetFetchRequestGroup { group_id: group.into(), topics: Some(vec![topic]), ..Default::default() };
+    let request = OffsetFetchRequest { groups: vec![entry], ..Default::default() };
+    let reply = router.request_coordinator(group, &request, 10).await?;
+    let response: OffsetFetchResponse<'_> = reply.message();
+    require(response.groups[0].error_code == 0)?;
+    let topics = response.groups.into_iter().flat_map(|group| group.topics.into_vec());
+    let committed = topics.flat_map(|topic| topic.partitions).next().filter(|it| it.error_code == 0);
+    Ok(committed.ok_or(ConnectionLost)?.committed_offset)
 }
 
 /// The offsets that a group may have committed in one partition.
@@ -262,20 +282,7 @@ impl Consumer {
         if self.membership.is_none() {
             return Ok(0);
         }
-        let topic = OffsetFetchRequestTopics {
-            topic_id: id.topic_id,
-            partition_indexes: vec![id.partition],
-            ..Default::default()
-        };
-        let group =
-            OffsetFetchRequestGroup { group_id: self.name.into(), topics: Some(vec![topic]), ..Default::default() };
-        let request = OffsetFetchRequest { groups: vec![group], ..Default::default() };
-        let reply = self.router.request_coordinator(self.name, &request, 10).await?;
-        let response: OffsetFetchResponse<'_> = reply.message();
-        require(response.groups[0].error_code == 0)?;
-        let topics = response.groups.into_iter().flat_map(|group| group.topics.into_vec());
-        let committed = topics.flat_map(|topic| topic.partitions).next().filter(|it| it.error_code == 0);
-        let committed = committed.ok_or(ConnectionLost)?.committed_offset;
+        let committed = committed_offset(&mut self.router, self.name, id).await?;
         let history = self.workload.history.borrow();
         let min = self.commits.get(&id).map_or(-1, |commits| commits.acknowledged.min(commits.min_in_doubt));
         let possible = min..=history.position(self.name, id);

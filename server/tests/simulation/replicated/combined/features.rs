@@ -104,6 +104,11 @@ impl Features {
         Features(possible.copied().filter(|_| rng.below(100) < percent).collect())
     }
 
+    pub(super) fn without(mut self, feature: Feature) -> Features {
+        self.0.remove(&feature);
+        self
+    }
+
     pub(super) fn has(&self, feature: Feature) -> bool {
         self.0.contains(&feature)
     }

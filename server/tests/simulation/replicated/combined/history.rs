@@ -8,6 +8,8 @@
 //!   transaction.
 //! - A commit marker ends only a transaction whose producer has asked to commit.
 //! - A restore loses only the records that were not uploaded, and the transactions of which they were a part.
+//! - A mirror has its source's records at the same offsets. A promotion loses none. A failover loses only those beyond
+//!   the cut, and in each partition the transactions that are open there.
 //!
 //! A request that has timed out can take effect at any later time, and a broker can have old metadata. The rules
 //! therefore use the shortest retention that the operator has ever requested for a topic.
@@ -79,7 +81,7 @@ struct Record {
     is_lost: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Transaction {
     producer_id: i64,
     is_commit_requested: bool,
@@ -126,6 +128,7 @@ pub(super) struct History {
     /// True if clocks jump. A wrong clock may then expire any record of a topic with a time limit.
     has_wrong_clocks: bool,
     acknowledged: u64,
+    has_failed_over: bool,
     read: u64,
     /// The features that have had an effect.
     pub occurred: BTreeSet<Feature>,
@@ -259,6 +262,17 @@ impl History {
         if !self.exists(id) || start <= self.partitions[&id].start {
             return;
         }
+        let causes = self.deletion_causes(id, start, now_ms).unwrap_or_else(|violation| panic!("{violation}"));
+        self.occurred.extend(causes);
+        self.partition(id).start = start;
+    }
+
+    /// Returns true if the topic's rules allow the deletion of every record below `start`.
+    pub(super) fn may_start_at(&self, id: PartitionId, start: i64, now_ms: i64) -> bool {
+        start <= self.partitions[&id].start || self.deletion_causes(id, start, now_ms).is_ok()
+    }
+
+    fn deletion_causes(&self, id: PartitionId, start: i64, now_ms: i64) -> Result<Vec<Feature>, String> {
         let rules = self.rules_of(id);
         let partition = &self.partitions[&id];
         let mut causes = Vec::new();
@@ -273,18 +287,18 @@ impl History {
             if !is_old && self.may_be_compacted(*record) {
                 continue;
             }
-            assert!(
-                is_old || is_excess(),
-                "lost record: {} starts at {start}, but no rule allows deleting offset {offset}, which is {} ms old and \
-                 is followed by at most {} bytes; {rules:?}",
-                self.name(id),
-                now_ms - sent_ms,
-                self.max_bytes_from(id, offset + 1)
-            );
+            if !is_old && !is_excess() {
+                return Err(format!(
+                    "lost record: {} starts at {start}, but no rule allows deleting offset {offset}, which is {} ms old \
+                     and is followed by at most {} bytes; {rules:?}",
+                    self.name(id),
+                    now_ms - sent_ms,
+                    self.max_bytes_from(id, offset + 1)
+                ));
+            }
             causes.push(if is_old { Feature::RetentionByTime } else { Feature::RetentionBySize });
         }
-        self.occurred.extend(causes);
-        self.partition(id).start = start;
+        Ok(causes)
     }
 
     pub(super) fn observe_ends(&mut self, id: PartitionId, stable_end: i64, end: i64) {
@@ -389,7 +403,10 @@ impl History {
         let mut committed = partition.offsets.iter().filter(|(_, record)| self.is_committed(**record) == Some(true));
         let replacement = committed.find(|(offset, record)| {
             let is_value = |at: &i64| !self.records[received[at]].sent.is_tombstone;
+            // The source may have removed the record for a later one, which the failover has lost.
+            let may_be_lost = |it: &RecordId| self.records[*it].is_lost || self.records[*it].offset.is_none();
             newest.get(&key_of(record)).is_some_and(|newest| newest < offset && is_value(newest))
+                && !(self.has_failed_over && partition.by_key[&key_of(record)].iter().any(may_be_lost))
         });
         replacement
             .map(|(offset, _)| format!("{name} has an old value, but not the record at {offset} that replaced it"))
@@ -464,6 +481,49 @@ impl History {
             }
         }
         self.occurred.insert(Feature::Restore);
+    }
+
+    /// Continues with the mirror that has `image`, and whose topics are all writable. Checks that a promotion has lost
+    /// nothing.
+    pub(super) fn observe_move(&mut self, image: &MetadataImage, is_failover: bool) {
+        self.has_failed_over = is_failover;
+        let copies = BTreeMap::from_iter(image.mirrors.topics.iter().map(|(id, topic)| (topic.source_id, *id)));
+        for id in Vec::from_iter(self.partitions.keys().copied()) {
+            let copy = copies.get(&id.topic_id).map(|topic_id| PartitionId { topic_id: *topic_id, ..id });
+            let cut = copy.and_then(|copy| image.mirrors.seals.get(&copy)?.cut).map(|cut| cut.offset);
+            if is_failover {
+                self.truncate(id, cut.unwrap_or(0));
+                self.split_last_transactions(id);
+            } else if self.exists(id) {
+                let end = self.partitions[&id].end;
+                assert!(cut >= Some(end), "lost record: {} ended at {end}, but its cut is {cut:?}", self.name(id));
+            }
+            let Some(copy) = copy.filter(|_| cut.is_some()) else {
+                self.partitions.remove(&id);
+                continue;
+            };
+            let partition = self.partitions.remove(&id).expect("the partition was just listed");
+            partition.by_key.values().flatten().for_each(|record| self.records[*record].sent.partition = copy);
+            self.partitions.insert(copy, partition);
+            let Topic { name, is_deleted } = &self.topics[&id.topic_id];
+            self.topics.insert(copy.topic_id, Topic { name: name.clone(), is_deleted: *is_deleted });
+        }
+    }
+
+    /// Lets the last transaction of each producer in the partition end otherwise than it has in other partitions.
+    fn split_last_transactions(&mut self, id: PartitionId) {
+        let records = Vec::from_iter(self.partitions[&id].offsets.values().copied());
+        let numbers = records.iter().filter_map(|record| self.records[*record].sent.transaction);
+        let last = BTreeMap::from_iter(numbers.map(|number| (self.transactions[number].producer_id, number)));
+        for number in last.into_values() {
+            let mut part = self.transactions[number].clone();
+            part.is_committed.take_if(|is_committed| *is_committed);
+            for record in &records {
+                let transaction = self.records[*record].sent.transaction.as_mut().filter(|it| **it == number);
+                transaction.into_iter().for_each(|transaction| *transaction = self.transactions.len());
+            }
+            self.transactions.push(part);
+        }
     }
 
     fn truncate(&mut self, id: PartitionId, end: i64) {

@@ -303,7 +303,7 @@ fn choose_replica_count(workload: &Workload, router: &mut Router, topic: &str) -
     count
 }
 
-async fn reassign_randomly(workload: &Workload, router: &mut Router) -> Result<(), ConnectionLost> {
+pub(super) async fn reassign_randomly(workload: &Workload, router: &mut Router) -> Result<(), ConnectionLost> {
     let targets = workload.all_targets(router);
     // Most moves concern the topics with the most state.
     let preferred = *router.rng.pick(&[EVENTS, EVENTS, ARCHIVE]);

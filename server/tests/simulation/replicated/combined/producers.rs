@@ -145,13 +145,15 @@ impl Producer {
         Ok(error(result.error_code))
     }
 
-    /// Sends a batch that is not transactional once. Succeeds if the batch is acknowledged or its topic is deleted.
+    /// Sends a batch that is not transactional once. Succeeds if the batch is acknowledged, or its topic is deleted
+    /// or read-only.
     pub(super) async fn deliver(&self, router: &mut Router, batch: &Batch) -> Result<(), ConnectionLost> {
         let code = self.send(router, batch).await;
         let history = self.workload.history.borrow();
         match code {
             _ if !history.exists(batch.partition) => Ok(()),
             Ok(ErrorCode::None) => Ok(()),
+            Ok(code) if !code.retriable() && self.workload.is_fenced.get() => Ok(()),
             Ok(code) if !code.retriable() => panic!("{} rejected a batch: {code:?}", history.name(batch.partition)),
             _ => Err(ConnectionLost),
         }

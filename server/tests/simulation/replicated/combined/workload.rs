@@ -44,6 +44,7 @@ pub(super) enum Phase {
 /// A partition as a client's metadata describes it.
 #[derive(Debug, Clone)]
 pub(super) struct Target {
+    /// The id in the history. For a copy, it is that of the source's partition.
     pub id: PartitionId,
     pub topic: String,
     pub view: PartitionView,
@@ -60,6 +61,10 @@ pub(super) struct Workload {
     /// The true time at the start of this cluster, in milliseconds since the Unix epoch.
     origin_ms: i64,
     pub phase: Cell<Phase>,
+    /// True while the cluster's topics are copies, which the history knows by the ids of their sources.
+    pub is_mirror: Cell<bool>,
+    /// True once the operator has begun to make the topics read-only.
+    pub is_fenced: Cell<bool>,
     /// The running clients, each with the phase in which it ends and the work that it waits for.
     running: RefCell<BTreeMap<&'static str, (Phase, String)>>,
     /// The end offsets after the producers have stopped.
@@ -92,6 +97,8 @@ impl Workload {
             history: history.clone(),
             generation,
             phase: Cell::new(Phase::Setup),
+            is_mirror: Cell::new(false),
+            is_fenced: Cell::new(false),
             running: RefCell::default(),
             end_offsets: RefCell::default(),
             committed: RefCell::default(),
@@ -194,10 +201,18 @@ impl Workload {
     pub(super) fn all_targets(&self, router: &Router) -> Vec<Target> {
         let mut history = self.history.borrow_mut();
         let listed = router.metadata.iter().filter(|((topic, _), _)| !topic.starts_with("__") && topic != QUEUE);
-        let targets = listed.map(|((topic, partition), view)| Target {
-            id: PartitionId { topic_id: view.topic_id, partition: *partition },
-            topic: topic.clone(),
-            view: view.clone(),
+        let images = || Vec::from_iter(self.cluster().brokers().iter().filter_map(|broker| broker.image()));
+        let images = self.is_mirror.get().then(images);
+        let targets = listed.filter_map(|((topic, partition), view)| {
+            let topic_id = match &images {
+                Some(images) => images.iter().find_map(|it| it.mirrors.topics.get(&view.topic_id))?.source_id,
+                None => view.topic_id,
+            };
+            Some(Target {
+                id: PartitionId { topic_id, partition: *partition },
+                topic: topic.clone(),
+                view: view.clone(),
+            })
         });
         targets.filter(|target| history.discover(&target.topic, target.id)).collect()
     }

@@ -42,10 +42,11 @@ step_scaling() { timeout 900 scripts/chaos/scaling.sh; }
 step_monitoring() { timeout 600 scripts/check/monitoring.sh; }
 step_http_api() { timeout 900 scripts/check/http-api.sh; }
 step_console() { timeout 900 scripts/check/console.sh; }
+step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
 run_steps packages format test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc fuzz-targets quick-models
-run_steps epoll bad-disk tiered-s3 scaling monitoring http-api console interop
+run_steps epoll bad-disk tiered-s3 scaling monitoring http-api console migration interop
 report

@@ -9,10 +9,11 @@
 #   NODE_SEEDS     seeds per single-node simulation test (1000)
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
 #   COMBINED_SEEDS seeds of the workload that combines all features (1000)
+#   MIRROR_SEEDS   seeds of that workload on a cluster and its mirror (500)
 #   HTTP_REQUESTS  generated requests to the HTTP API (10000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
-#   BROKER         existing broker binary for flink, burrow and the emulated x86-64 machines (a new release build)
+#   BROKER         existing broker binary for flink, burrow, mirror and the emulated x86-64 machines (a new build)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -20,8 +21,8 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
-  large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow rolling power-cut large-machines
-  old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
+  mirror-seeds large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow mirror rolling
+  power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -60,6 +61,9 @@ step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog 
 step_combined_seeds() {
   SEEDS=${COMBINED_SEEDS:-1000} cargo_test --package corelog --test simulation features_work_in_combination
 }
+step_mirror_seeds() {
+  SEEDS=${MIRROR_SEEDS:-500} cargo_test --package corelog --test simulation -- mirror_takes_over random_bytes_in_responses
+}
 step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
 step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
@@ -77,6 +81,7 @@ step_kill9() { build_release; scripts/chaos/kill9.sh; }
 step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; PROTOCOL=streams scripts/chaos/kill-streams.sh; }
 step_flink() { scripts/chaos/flink.sh; }
 step_burrow() { scripts/chaos/burrow.sh; }
+step_mirror() { install_missing javac:default-jdk-headless mvn:maven go:golang-go; scripts/chaos/mirror.sh; }
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
 step_power_cut() {
   local failed=0

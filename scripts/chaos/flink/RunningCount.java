@@ -20,6 +20,7 @@ import org.apache.flink.connector.kafka.sink.KafkaRecordSerializationSchema;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
 import org.apache.flink.connector.kafka.source.KafkaSource;
 import org.apache.flink.connector.kafka.source.enumerator.initializer.OffsetsInitializer;
+import org.apache.flink.core.execution.SavepointFormatType;
 import org.apache.flink.runtime.state.FunctionInitializationContext;
 import org.apache.flink.runtime.state.FunctionSnapshotContext;
 import org.apache.flink.streaming.api.checkpoint.CheckpointedFunction;
@@ -35,7 +36,7 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * A Flink job with an exactly-once Kafka sink for flink.sh: input generator, job and checker.
+ * A Flink job with an exactly-once Kafka sink for flink.sh and mirror.sh: input generator, job and checker.
  *
  * <p>The input is the numbers from 0, and the key of a number is its remainder modulo {@code KEYS}. For each number, the
  * job writes the number and the running count of its key. All numbers of a key are in one input partition, in order, so
@@ -56,7 +57,9 @@ public final class RunningCount {
         switch (args[0]) {
             case "create" -> create(bootstrap);
             case "generate" -> System.out.println(generate(bootstrap, new File(args[2])));
-            case "run" -> run(bootstrap, args[2], args[3]);
+            case "run" -> job(bootstrap, args[2], args[3], Map.of()).execute("running-count");
+            case "run-to-savepoint" -> runToSavepoint(bootstrap, args[2], args[3], new File(args[4]));
+            case "resume" -> resume(bootstrap, args[2], args[3], args[4]);
             case "check" -> check(bootstrap, Integer.parseInt(args[2]), Long.parseLong(args[3]));
             default -> throw new IllegalArgumentException("unknown command " + args[0]);
         }
@@ -88,14 +91,41 @@ public final class RunningCount {
         return sent.size();
     }
 
-    /** Runs the job in an embedded cluster until the process is killed. */
-    private static void run(String bootstrap, String checkpointDir, String failureTrigger) throws Exception {
+    /** Runs the job until the file {@code stop} exists. Then stops it with a savepoint, and prints that one's path. */
+    private static void runToSavepoint(String bootstrap, String checkpointDir, String failureTrigger, File stop)
+            throws Exception {
+        var client = job(bootstrap, checkpointDir, failureTrigger, Map.of()).executeAsync("running-count");
+        while (!stop.exists()) {
+            Thread.sleep(50);
+        }
+        String directory = new File(checkpointDir).toURI().toString();
+        String path = client.stopWithSavepoint(false, directory, SavepointFormatType.CANONICAL).get();
+        System.out.println("SAVEPOINT " + path);
+        System.exit(0);
+    }
+
+    /**
+     * Runs the job from a savepoint that was taken with another cluster. The sink must start without its state. It
+     * would otherwise repeat the commits of transactional ids that only the other cluster knows, and fail.
+     */
+    private static void resume(String bootstrap, String checkpointDir, String failureTrigger, String savepoint)
+            throws Exception {
+        var settings = Map.of(
+                "execution.state-recovery.path", savepoint,
+                "execution.state-recovery.ignore-unclaimed-state", "true");
+        job(bootstrap, checkpointDir, failureTrigger, settings).execute("running-count");
+    }
+
+    /** Returns the job in an embedded cluster. {@code overrides} has further settings of Flink. */
+    private static StreamExecutionEnvironment job(
+            String bootstrap, String checkpointDir, String failureTrigger, Map<String, String> overrides) {
         Configuration settings = Configuration.fromMap(Map.of(
                 "execution.checkpointing.interval", "500 ms",
                 "execution.checkpointing.dir", new File(checkpointDir).toURI().toString(),
                 "restart-strategy.type", "fixed-delay",
                 "restart-strategy.fixed-delay.attempts", "1000",
                 "restart-strategy.fixed-delay.delay", "500 ms"));
+        overrides.forEach(settings::setString);
         KafkaSource<String> source = KafkaSource.<String>builder()
                 .setBootstrapServers(bootstrap)
                 .setTopics(INPUT)
@@ -116,11 +146,15 @@ public final class RunningCount {
                         .build())
                 .build();
         var environment = StreamExecutionEnvironment.createLocalEnvironment(SUBTASKS, settings);
+        // A savepoint has the state of each uid, so the sink's state applies to only one cluster.
         environment.fromSource(source, WatermarkStrategy.noWatermarks(), INPUT)
+                .uid("source")
                 .keyBy(number -> Integer.parseInt(number) % KEYS, Types.INT)
                 .map(new Count(new File(failureTrigger)))
-                .sinkTo(sink);
-        environment.execute("running-count");
+                .uid("count")
+                .sinkTo(sink)
+                .uid("sink-" + bootstrap);
+        return environment;
     }
 
     /**

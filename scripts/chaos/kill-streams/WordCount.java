@@ -31,7 +31,7 @@ import org.apache.kafka.streams.processor.StateRestoreListener;
 import org.apache.kafka.streams.state.QueryableStoreTypes;
 
 /**
- * A Kafka Streams word count with exactly_once_v2 for kill-streams.sh: input generator, application and checker.
+ * A Kafka Streams word count with exactly_once_v2 for kill-streams.sh and mirror.sh: generator, application, checker.
  *
  * <p>Caching is off, so each input word produces one output record with its running count. A word's committed output
  * must be 1, 2, 3 and so on, up to its number of occurrences.
@@ -46,6 +46,8 @@ public final class WordCount {
     private static final int WORDS = 997;
     /** True if the broker assigns the tasks (KIP-1071). */
     private static final boolean HAS_STREAMS_GROUP = "streams".equals(System.getenv("PROTOCOL"));
+    /** The offsets of the input without a line. The promotion of a mirror appends one marker to each partition. */
+    private static final int INPUT_MARKERS = Integer.getInteger("input.markers", 0);
 
     private WordCount() {}
 
@@ -185,8 +187,8 @@ public final class WordCount {
                 }
             }
             long input = ends(admin, LINES).values().stream().mapToLong(Long::longValue).sum();
-            if (input != records) {
-                fail(input + " input lines found, expected " + records);
+            if (input != records + INPUT_MARKERS) {
+                fail(input + " input offsets found, expected " + (records + INPUT_MARKERS));
             }
         }
         compare(counted(bootstrap), wanted(records));

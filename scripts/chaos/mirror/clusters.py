@@ -1,0 +1,349 @@
+"""The clusters of mirror.sh, and the `corelog mirror` commands.
+
+A cluster has a plaintext listener for the applications, and a SASL_SSL listener for the mirror of another cluster.
+"""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from brokers import Broker, Failure, free_port, wait_until
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient, NewTopic
+
+SCRIPTS = Path(__file__).resolve().parents[2]
+BINARY = os.environ["BROKER"]
+KAFKA_LIBS = os.environ["KAFKA_LIBS"]
+TIMEOUT_S = int(os.environ.get("TIMEOUT", 180))
+PASSWORD = "secret-of-the-mirror"
+# The exit status of a `corelog` command that finds a problem.
+UNHEALTHY = 3
+SETTINGS = [
+    "group.initial.rebalance.delay.ms=0",
+    "offsets.topic.num.partitions=3",
+    "transaction.state.log.num.partitions=3",
+    "log.retention.check.interval.ms=500",
+    "log.cleaner.backoff.ms=500",
+    "auto.create.topics.enable=false",
+    "sasl.enabled.mechanisms=SCRAM-SHA-512",
+]
+
+
+def require(condition, message):
+    if not condition:
+        raise Failure(message)
+
+
+def same(description, actual, expected):
+    require(actual == expected, f"{description}: found {actual!r:.500}, expected {expected!r:.500}")
+
+
+def wait(description, condition):
+    return wait_until(description, condition, TIMEOUT_S, interval_s=0.3, ignoring=KafkaException)
+
+
+class Lab(contextlib.ExitStack):
+    """The directory, the certificates and the processes of one case. Leaving the `with` block kills the processes."""
+
+    def __init__(self, work):
+        super().__init__()
+        self.work = work
+        self.clusters = []
+        self.began = time.monotonic()
+        subprocess.run([BINARY, "cert", work / "tls", "--node", "127.0.0.1"], check=True, capture_output=True)
+        self.ca = work / "tls/ca.pem"
+        self.certificate = work / "tls/node-127.0.0.1.pem"
+
+    def say(self, text):
+        print(f"  {time.monotonic() - self.began:4.0f} s  {text}")
+
+    def start(self, name, command, **options):
+        """Starts a process. Its output is appended to NAME.log."""
+        return self.enter_context(Broker(command, self.work / f"{name}.log", **options))
+
+
+class Proxy:
+    """An address whose destination can be switched, as that of a load balancer. Counts the bytes of the responses."""
+
+    def __init__(self, lab, destination=None):
+        self.port = free_port()
+        self.address = f"127.0.0.1:{self.port}"
+        self.destination = destination
+        self.response_bytes = 0
+        self.sockets = []
+        self.lock = threading.Lock()
+        self.listener = socket.create_server(("127.0.0.1", self.port))
+        lab.callback(self.listener.shutdown, socket.SHUT_RDWR)
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def switch(self, destination):
+        """Closes all connections. New ones go to the port `destination`; with None, they are closed at once."""
+        with self.lock:
+            self.destination = destination
+            self.shut_down(self.sockets)
+            self.sockets = []
+
+    @staticmethod
+    def shut_down(sockets):
+        for connection in sockets:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def accept(self):
+        with contextlib.suppress(OSError), self.listener:
+            while True:
+                self.connect(self.listener.accept()[0])
+
+    def connect(self, client):
+        with self.lock:
+            server = socket.socket()
+            if self.destination is None or server.connect_ex(("127.0.0.1", self.destination)) != 0:
+                server.close()
+                client.close()
+                return
+            self.sockets += [client, server]
+        for arguments in [(client, server, False), (server, client, True)]:
+            threading.Thread(target=self.forward, args=arguments, daemon=True).start()
+
+    def forward(self, sender, receiver, is_response):
+        with contextlib.suppress(OSError):
+            while data := sender.recv(1 << 16):
+                with self.lock:
+                    self.response_bytes += len(data) if is_response else 0
+                receiver.sendall(data)
+        self.shut_down([sender, receiver])
+        sender.close()
+
+
+class Cluster:
+    """The common part of Kafka and Corelog. `nodes`, `ports` and `secure_ports` are indexed by node id."""
+
+    def __init__(self, lab, name, size):
+        self.lab = lab
+        self.name = name
+        self.ports = {node: free_port() for node in range(1, size + 1)}
+        self.secure_ports = {node: free_port() for node in self.ports}
+        self.address = ",".join(f"127.0.0.1:{port}" for port in self.ports.values())
+        self.secure_address = ",".join(f"127.0.0.1:{port}" for port in self.secure_ports.values())
+        self.nodes = {}
+        self.killed = set()
+        lab.clusters.append(self)
+
+    def settings(self, **more):
+        """Returns the settings of a librdkafka client. An underscore in a name stands for a dot."""
+        # The clients would log every lost connection.
+        settings = {"bootstrap.servers": self.address, "log_level": 2, "reconnect.backoff.max.ms": 500}
+        return settings | {name.replace("_", "."): value for name, value in more.items()}
+
+    def admin(self, request):
+        """Returns the result of the only future that `request` gets from a new admin client."""
+        client = AdminClient(self.settings())
+        (future,) = request(client).values()
+        return future.result(TIMEOUT_S)
+
+    def try_run(self, words, **options):
+        """Runs a `corelog` command, and appends it with its output to commands.log."""
+        self.check_running()
+        command = [BINARY, *words.split(), "-b", self.address]
+        result = subprocess.run(command, text=True, capture_output=True, timeout=TIMEOUT_S + 60, **options)
+        with (self.lab.work / "commands.log").open("a") as log:
+            print(f"{time.strftime('%T')} {self.name}: corelog {words}: status {result.returncode}", file=log)
+            print(result.stdout + result.stderr, file=log)
+        return result
+
+    def run(self, words, statuses=(0,), **options):
+        result = self.try_run(words, **options)
+        output = (result.stdout + result.stderr)[-2000:]
+        require(result.returncode in statuses, f"`corelog {words}` exited with status {result.returncode}: {output}")
+        return result.stdout
+
+    def check_running(self):
+        for node, process in self.nodes.items():
+            if node not in self.killed:
+                process.check_running()
+
+    def partitions(self, topic):
+        return AdminClient(self.settings()).list_topics(topic, timeout=10).topics[topic].partitions
+
+    def create(self, topic, partitions=1, configs=None, replicas=None):
+        """Creates a topic and waits for its leaders. `replicas` places a single partition on these nodes."""
+        placement = {"replica_assignment": [replicas]} if replicas else {}
+        configs = {name: str(value) for name, value in (configs or {}).items()}
+        self.admin(lambda it: it.create_topics([NewTopic(topic, partitions, config=configs, **placement)]))
+        has_leaders = lambda: sum(it.leader >= 0 for it in self.partitions(topic).values()) == partitions
+        wait(f"the leaders of {topic}", has_leaders)
+
+    def kill(self, node=1):
+        self.nodes[node].check_running()
+        self.killed.add(node)
+        self.nodes[node].kill()
+
+    def restart(self, node=1):
+        self.nodes[node].start()
+        self.killed.remove(node)
+        self.await_ready(node)
+
+    def crash(self, node=1):
+        self.kill(node)
+        self.restart(node)
+        self.lab.say(f"killed and restarted node {node} of {self.name}")
+
+
+class Kafka(Cluster):
+    """Apache Kafka. Node 1 is the only controller. Each of `proxies` is the advertised address of a further listener.
+
+    The applications are not super users, so a fence rejects them. The constructor does not wait for the nodes.
+    """
+
+    def __init__(self, lab, size=1, proxies=(), libs=KAFKA_LIBS, settings=()):
+        super().__init__(lab, "kafka", size)
+        controller_port = free_port()
+        for node, port in self.ports.items():
+            ports = {"PLAINTEXT": port, "SASL_SSL": self.secure_ports[node]}
+            ports |= {"CONTROLLER": controller_port} if node == 1 else {}
+            advertised = dict(ports)
+            for number, proxy in enumerate(proxies):
+                proxy.switch(free_port())
+                ports[f"PROXY{number}"] = proxy.destination
+                advertised[f"PROXY{number}"] = proxy.port
+            listeners = lambda ports: ",".join(f"{name}://127.0.0.1:{port}" for name, port in ports.items())
+            protocols = {name: "PLAINTEXT" for name in [*ports, "CONTROLLER"]} | {"SASL_SSL": "SASL_SSL"}
+            command = [SCRIPTS / "interop/kafka-server.sh", libs, lab.work / f"kafka-{node}", port, controller_port]
+            command += [
+                f"node.id={node}",
+                "process.roles=broker,controller" if node == 1 else "process.roles=broker",
+                f"listeners={listeners(ports)}",
+                f"advertised.listeners={listeners(advertised)}",
+                "listener.security.protocol.map=" + ",".join(map(":".join, protocols.items())),
+                "listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config="
+                "org.apache.kafka.common.security.scram.ScramLoginModule required;",
+                "ssl.keystore.type=PEM",
+                f"ssl.keystore.location={lab.certificate}",
+                "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+                "allow.everyone.if.no.acl.found=true",
+                # A killed broker can register again only after its session has expired.
+                "broker.session.timeout.ms=6000",
+                "broker.heartbeat.interval.ms=500",
+                "log.initial.task.delay.ms=500",
+                "transaction.abort.timed.out.transaction.cleanup.interval.ms=1000",
+                *SETTINGS,
+                *settings,
+            ]
+            environment = os.environ | {"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1"}
+            self.nodes[node] = lab.start(f"kafka-{node}", command, env=environment)
+
+    def await_ready(self, node):
+        self.nodes[node].wait_until_listening(self.ports[node], TIMEOUT_S)
+        has_node = lambda: node in AdminClient(self.settings()).list_topics(timeout=5).brokers
+        self.nodes[node].wait_until(f"the start of Kafka's node {node}", has_node, TIMEOUT_S, 0.3, KafkaException)
+
+    def prepare(self):
+        """Waits for the nodes, and creates the mirror's user. Every resource then has an ACL."""
+        for node in self.nodes:
+            self.await_ready(node)
+        self.run("acl set --user ANONYMOUS --operation all --cluster --topic * --group * --transactional-id *")
+        self.run("acl set --user mirror --operation read,describe-configs --topic *")
+        self.run("acl set --user mirror --operation describe --cluster --group *")
+        self.run("user set mirror --mechanism SCRAM-SHA-512 --password-file -", input=PASSWORD)
+        self.lab.say("Kafka has started")
+
+    def fence(self, *topics):
+        self.run("acl set --deny --user * --operation write " + " ".join(f"--topic {topic}" for topic in topics))
+
+
+class Corelog(Cluster):
+    """Corelog, with a replica of each partition on every node. Node 1 advertises `proxy` for SASL_SSL."""
+
+    def __init__(self, lab, size=3, name="corelog", proxy=None):
+        super().__init__(lab, name, size)
+        self.mirror_dir = lab.work / f"{name}-mirrors"
+        self.mirror_dir.mkdir()
+        users = lab.work / "users"
+        users.write_text(f"mirror={PASSWORD}\n")
+        secret = lab.work / "cluster-secret"
+        secret.write_text(PASSWORD * 2)
+        controllers = ",".join(f"{node}@127.0.0.1:{free_port()}" for node in self.ports)
+        settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
+        for node, port in self.ports.items():
+            command = [BINARY, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
+            command += ["--http=off", "--memory=512MiB", "--journal=64MiB", "--shards=2", "--audit-log=off"]
+            command += [f"--listen=PLAINTEXT://127.0.0.1:{port}", "--scram-users", users]
+            command += [f"--listen=SASL_SSL://127.0.0.1:{self.secure_ports[node]}", "--tls-cert", lab.certificate]
+            command += [f"--set={setting}" for setting in settings]
+            if size > 1:
+                command += ["--node-id", node, "--controllers", controllers, "--cluster-secret", secret]
+            if proxy and node == 1:
+                proxy.switch(self.secure_ports[node])
+                command += [f"--advertise=SASL_SSL://{proxy.address}"]
+            self.nodes[node] = lab.start(f"{name}-{node}", command)
+        for node in self.nodes:
+            self.await_ready(node)
+
+    def await_ready(self, node):
+        self.nodes[node].wait_until_started(TIMEOUT_S)
+        wait(f"a healthy cluster {self.name}", lambda: self.try_run("cluster status").returncode == 0)
+
+    def fence(self, *topics):
+        for topic in topics:
+            self.run(f"topic alter {topic} --config read.only=true --yes")
+
+
+class Mirror:
+    """A mirror on the cluster `target`. The constructor creates it with the `flags` of `corelog mirror create`."""
+
+    def __init__(self, source, target, flags):
+        self.name = source.name
+        self.target = target
+        (target.mirror_dir / f"{self.name}.properties").write_text(
+            f"bootstrap.servers={source.secure_address}\n"
+            "security.protocol=SASL_SSL\n"
+            "sasl.mechanism=SCRAM-SHA-512\n"
+            f'sasl.jaas.config=ScramLoginModule required username="mirror" password="{PASSWORD}";\n'
+            "ssl.truststore.type=PEM\n"
+            f"ssl.truststore.location={source.lab.ca}\n"
+        )
+        self.run("create", flags)
+        target.lab.say(f"created the mirror of {self.name}")
+
+    def run(self, command, flags="", statuses=(0,)):
+        return self.target.run(f"mirror {command} {self.name} {flags}", statuses)
+
+    def status(self):
+        return json.loads(self.run("status", "--json", (0, UNHEALTHY)))
+
+    def partitions(self, topic):
+        """Returns the status of each partition of a topic."""
+        return [part for it in self.status()["topic_details"] if it["name"] == topic for part in it["partitions"]]
+
+    def sync(self):
+        self.run("sync", f"--timeout {TIMEOUT_S}s")
+
+    def verify(self, topics):
+        """Requires that `verify` finds no difference, and compares some offsets of exactly these topics."""
+        report = json.loads(self.run("verify", "--json"))
+        compared = {it["topic"] for it in report["partitions"] if it["compared"]["end"] > it["compared"]["start"]}
+        same("the verified topics", compared, set(topics))
+
+    def promote(self):
+        self.run("promote", "--yes --no-wait")
+        self.await_writable()
+
+    def await_writable(self):
+        def is_writable():
+            status = self.status()
+            require(not status["some_stopped"], f"partitions have stopped: {status['some_stopped']}")
+            if not status["is_finished"] or sum(status["partitions"].values()) != status["partitions"]["writable"]:
+                raise Pending(status["partitions"], status["promotion_wait"], status["problems"])
+            return True
+
+        wait_until("the end of the promotion", is_writable, TIMEOUT_S, interval_s=0.5, ignoring=Pending)
+        self.target.lab.say("the copies are writable")
+
+
+class Pending(Exception):
+    """The reason for a wait, which its timeout reports."""

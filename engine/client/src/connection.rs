@@ -15,6 +15,10 @@ use super::{Broker, Cluster};
 
 /// The client id of loadgen.
 pub const CLIENT_ID: &str = "loadgen";
+/// The software name of a broker that is a client. Corelog lists [`CORELOG_FEATURE`] only for this name.
+const BROKER_SOFTWARE_NAME: &str = "corelog";
+/// The feature by which a client recognizes Corelog.
+const CORELOG_FEATURE: &str = "corelog.version";
 /// Maximum response size in bytes.
 const MAX_FRAME: usize = 1 << 30;
 /// Maximum response size in bytes until the connection is authenticated.
@@ -136,6 +140,8 @@ pub struct Connection {
     pub timeout: Duration,
     /// The correlation id of the latest request.
     pub correlation_id: i32,
+    /// True if the broker has shown that it is Corelog, which does not list its own APIs in `versions`.
+    pub is_corelog: bool,
     client_id: &'static str,
     io: Io,
 }
@@ -153,6 +159,7 @@ impl Connection {
                 versions: Versions::default(),
                 timeout: cluster.timeout,
                 correlation_id: 0,
+                is_corelog: false,
                 client_id,
                 io: io.clone(),
             };
@@ -173,7 +180,7 @@ impl Connection {
 
     async fn negotiate(&mut self) -> Result<()> {
         let request = ApiVersionsRequest {
-            client_software_name: self.client_id.into(),
+            client_software_name: if self.client_id == CLIENT_ID { CLIENT_ID } else { BROKER_SOFTWARE_NAME }.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
@@ -191,6 +198,7 @@ impl Connection {
         check(response.error_code)?;
         self.versions.0 =
             response.api_keys.iter().map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
+        self.is_corelog = response.supported_features.iter().any(|feature| &*feature.name == CORELOG_FEATURE);
         Ok(())
     }
 

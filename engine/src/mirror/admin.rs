@@ -28,7 +28,7 @@ use crate::metadata::configs::topic_configs::is_read_only;
 use crate::metadata::image::Topic;
 use crate::metadata::mirrors::{Mirror, Phase, check_name};
 use crate::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
-use crate::protocol::{ApiError, ApiKey, ErrorCode, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::shard::message::MirrorProgress;
 
 /// The longest pattern, in bytes.
@@ -73,8 +73,8 @@ pub(super) async fn ask_source<T: DeserializeOwned>(
     connection: &mut SourceConnection,
     request: &MirrorRequest,
 ) -> anyhow::Result<T> {
-    let version = connection.version(ApiKey::CorelogMirrors).context("the source is not a Corelog cluster")?;
-    let frame = connection.exchange(&CorelogMirrorsRequest { body: json(request).into() }, version).await?;
+    ensure!(connection.is_corelog(), "the source is not a Corelog cluster");
+    let frame = connection.exchange(&CorelogMirrorsRequest { body: json(request).into() }, 0).await?;
     let _charge = mirroring.memory.for_work(16 * frame.bytes.len())?;
     connection.read::<CorelogMirrorsRequest<'_>, _>(&frame, |response| {
         check_with_message(response.error_code, response.error_message.as_deref())?;

@@ -239,6 +239,11 @@ impl SourceConnection {
         self.inner.versions.highest(key)
     }
 
+    /// Returns true if the source has the APIs of Corelog.
+    pub(super) fn is_corelog(&self) -> bool {
+        self.inner.is_corelog
+    }
+
     /// Sends a request and reads its response.
     pub(super) async fn exchange<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<Frame> {
         within(self.mirroring.io(), TIMEOUT, self.inner.send(request, version)).await?;

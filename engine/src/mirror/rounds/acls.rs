@@ -14,7 +14,6 @@ use crate::mirror::Mirroring;
 use crate::mirror::admin::{ask_source, submit_one};
 use crate::mirror::api::MirrorRequest;
 use crate::mirror::memory::Charge;
-use crate::protocol::ApiKey;
 use crate::protocol::messages::describe_acls::DescribeAclsRequest;
 
 /// The code with which a filter matches every value.
@@ -88,9 +87,9 @@ impl SourceAcls {
 
 /// Checks that the source does not copy this cluster's ACLs. Each side would add again what the other has removed.
 async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceBrokers) -> Result<()> {
-    let ask = brokers.call(None, async |connection| match connection.version(ApiKey::CorelogMirrors) {
-        Ok(_) => ask_source(mirroring, connection, &MirrorRequest::AclSources).await,
-        Err(_) => Ok(Vec::<String>::new()),
+    let ask = brokers.call(None, async |connection| match connection.is_corelog() {
+        true => ask_source(mirroring, connection, &MirrorRequest::AclSources).await,
+        false => Ok(Vec::<String>::new()),
     });
     ensure!(
         !ask.await.context("cannot read the source's mirrors")?.contains(&mirroring.image().cluster_id),

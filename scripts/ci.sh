@@ -23,7 +23,6 @@ step_build() { "$CARGO" build --release --package corelog; }
 step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
 step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --document-private-items; }
-step_fuzz_targets() { scripts/check/fuzz.sh check; }
 step_quick_models() { scripts/check/models.sh quick; }
 step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
 # A short part of the nightly steps `no-io-uring` and `epoll`.
@@ -40,13 +39,12 @@ step_loadgen() {
 step_tiered_s3() { timeout 900 scripts/check/tiered-s3.sh; }
 step_scaling() { timeout 900 scripts/chaos/scaling.sh; }
 step_monitoring() { timeout 600 scripts/check/monitoring.sh; }
-step_http_api() { timeout 900 scripts/check/http-api.sh; }
 step_console() { timeout 900 scripts/check/console.sh; }
 step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
 run_steps packages format test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
-run_steps_in_background clippy doc fuzz-targets quick-models
-run_steps epoll bad-disk tiered-s3 scaling monitoring http-api console migration interop
+run_steps_in_background clippy doc quick-models
+run_steps epoll bad-disk tiered-s3 scaling monitoring console migration interop
 report

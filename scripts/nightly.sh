@@ -21,8 +21,8 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
-  mirror-seeds large-failover requests http-requests fuzz faults kill9 kill-streams flink burrow mirror rolling
-  power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
+  mirror-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams flink burrow mirror
+  rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -69,8 +69,9 @@ step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
     cargo_test --package corelog --test process generated_http_requests
 }
+step_http_api() { build_release; scripts/check/http-api.sh; }
 step_requests() { REQUESTS=${REQUESTS:-100000} cargo_test --package corelog --test process generated_requests; }
-step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
+step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh check; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount
   build_release

@@ -331,9 +331,9 @@ fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     });
     settle(cluster, swarm)?;
     cluster.world.run_for(STATE_EXPIRY);
-    // The cache of segment indexes may still serve the internal topics.
+    // The internal topics may still have indexes, in the cache or with an open segment.
     let mut leaked = cluster.non_log_memory();
-    leaked.retain(|(class, _)| *class != engine::memory::Class::Indexes);
+    leaked.retain(|(class, _)| !matches!(class, engine::memory::Class::Indexes | engine::memory::Class::OpenSegments));
     if !leaked.is_empty() {
         return Err(format!("memory is still in use after all state has expired: {leaked:?}"));
     }

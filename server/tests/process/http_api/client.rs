@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use crate::broker::Folder;
 
-/// Turns a hang into a failure.
-const TIMEOUT: Duration = Duration::from_secs(45);
+/// Turns a hang into a failure. Requests to `/explain` wait for each other, and each observes for seconds.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a client. Each request has its own connection. A path without a leading slash is below `/api/v1/`.
 #[derive(Clone)]

@@ -18,7 +18,7 @@ use crate::cli::output::{count, number, progress};
 
 /// The number of partitions that are compared at the same time.
 const WORKERS: usize = 4;
-/// The command gives up after this many partitions in a row could not be read.
+/// The command fails after this many consecutive partitions could not be read.
 const MAX_FAILURES_IN_A_ROW: usize = 8;
 /// How often a read is sent if it fails in a way that can pass, and the pause between the attempts.
 const MAX_ATTEMPTS: usize = 4;

@@ -1,6 +1,7 @@
 //! A connection to one broker: framing, version negotiation, and single requests.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -166,7 +167,10 @@ impl Connection {
             let negotiated = connection.negotiate().await;
             ensure!(
                 negotiated.is_ok() || !connection.reader.buffer.starts_with(&TLS_ALERT),
-                "the listener uses TLS; set security.protocol to SSL or SASL_SSL"
+                io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the listener uses TLS, so security.protocol must be SSL or SASL_SSL"
+                )
             );
             negotiated?;
             if let Some(credentials) = &cluster.security.credentials {

@@ -41,10 +41,16 @@ step_scaling() { timeout 900 scripts/chaos/scaling.sh; }
 step_monitoring() { timeout 600 scripts/check/monitoring.sh; }
 step_console() { timeout 900 scripts/check/console.sh; }
 step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
+step_schemas() { timeout 900 scripts/check/schemas.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-run_steps packages format test build planted-absent flush-count loadgen
+run_steps packages format
+# Neither build keeps all CPUs busy, and many tests wait, so the release build takes the idle time.
+run_steps_in_background build
+run_steps test
+wait
+run_steps planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc quick-models
-run_steps epoll bad-disk tiered-s3 scaling monitoring console migration interop
+run_steps epoll bad-disk tiered-s3 scaling monitoring console migration schemas interop
 report

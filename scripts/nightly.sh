@@ -21,8 +21,9 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
-  mirror-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams flink burrow mirror
-  rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain deploy soak)
+  mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams flink
+  burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain
+  avro-compatibility deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -64,6 +65,7 @@ step_combined_seeds() {
 step_mirror_seeds() {
   SEEDS=${MIRROR_SEEDS:-500} cargo_test --package corelog --test simulation -- mirror_takes_over random_bytes_in_responses
 }
+step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --package corelog --test simulation registries_never_give; }
 step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
 step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
@@ -147,6 +149,7 @@ step_epoll() {
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
 step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }
 step_explain() { scripts/check/explain.sh; }
+step_avro_compatibility() { install_missing javac:default-jdk-headless mvn:maven; scripts/check/avro-compatibility.sh; }
 step_deploy() { scripts/check/deploy.sh; }
 step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
 

@@ -308,7 +308,11 @@ pub(crate) struct ProduceArgs {
     /// removes records, a later `loadgen consume` run reports them as missing
     #[arg(long, value_name = "N")]
     pub(crate) keys: Option<u64>,
-    /// Use an idempotent producer on each connection
+    /// Begin each value with a zero byte and this schema id, for a topic that validates schema ids. The rest of the
+    /// value does not follow the schema
+    #[arg(long, value_name = "ID")]
+    pub(crate) schema_id: Option<u32>,
+    /// Use an idempotent producer on each connectionpotent producer on each connection
     #[arg(long)]
     pub(crate) idempotent: bool,
     /// Allow other producers to write to the same partitions. loadgen then checks only that the offsets of its records

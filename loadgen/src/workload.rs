@@ -272,6 +272,7 @@ impl Workload {
                 max_records,
                 value_bytes: self.message_size,
                 keys,
+                schema_id: None,
                 filler,
                 codec: self.compression.into(),
             },

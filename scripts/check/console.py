@@ -667,6 +667,98 @@ def check_mirror(browser, options):
             broker.check_alive()
 
 
+def order_schema(*more_fields):
+    fields = [{"name": "id", "type": "int"}, {"name": "customer", "type": "string"}, *more_fields]
+    return json.dumps({"type": "record", "name": "Order", "fields": fields})
+
+
+def register_schemas(ui):
+    ui.open("/schemas")
+    expect(ui.main).to_contain_text(f"{ui.api.origin}/registry")
+    ui.view_in_both_themes("no-schemas")
+    ui.api.call("POST", "/topics", {"name": "orders", "partitions": 1})
+    ui.start("Register schema")
+    ui.fill({"Subject": "orders-value", "Schema": order_schema()})
+    ui.button("Check").click()
+    ui.finish("Register")
+    ui.start("Register version")
+    ui.fill({"Schema": order_schema({"name": "note", "type": "string"})})
+    ui.button("Check").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("READER_FIELD_MISSING_DEFAULT_VALUE")
+    expect(ui.button("Register")).to_be_disabled()
+    ui.view_in_both_themes("register-schema")
+    ui.fill({"Schema": order_schema({"name": "note", "type": "string", "default": HOSTILE_VALUES[1]})})
+    ui.button("Check").click()
+    ui.finish("Register")
+    expect(ui.stat("Latest version")).to_have_text("2")
+    assert json.loads(ui.run_command(dry_run=False))["fields"][2]["name"] == "note"
+    ui.view_in_both_themes("subject")
+
+
+def compare_versions(ui):
+    ui.select("Compare with", "Version 1")
+    expect(ui.main).to_contain_text("5 lines added, 0 lines removed")
+    expect(ui.rows("Differences").filter(has_text='"note"')).to_contain_text("+")
+    expect(ui.rows("Differences").filter(has_text=HOSTILE_VALUES[1])).to_be_visible()
+    ui.view_in_both_themes("schema-differences")
+
+
+def find_decoded_record(ui):
+    # Avro doubles a number, and also the length before a string. The schema 99 does not exist.
+    frame = lambda schema, number, name: bytes([0, 0, 0, 0, schema, 2 * number, 2 * len(name)]) + name
+    produce("orders", [{"value": frame(*it)} for it in ((1, 41, b"Ada"), (1, 42, b"Grace"), (99, 43, b"Edsger"))])
+    ui.go_to("Schemas", "orders-value", "Show topic", "Records")
+    ui.start("Show the record at offset 2 of partition 0")
+    expect(ui.dialog.get_by_role("region", name="Value")).to_contain_text(re.compile("Not decoded.*99.*00 00 00 00 63"))
+    ui.finish("Close")
+    ui.view_in_both_themes("decoded-records")
+    ui.fill({"Search for": "id=42"})
+    ui.select("In", "JSON field")
+    ui.button("Search").click()
+    expect(ui.column("Records", "Value")).to_have_text(['Avro {"id":42,"customer":"Grace"}'])
+    with ui.page.expect_download() as download:
+        ui.button("Export").click()
+    assert json.loads(json.loads(download.value.path().read_text())["value_decoded"]["json"])["customer"] == "Grace"
+    ui.start("Show the record at offset 1 of partition 0")
+    expect(ui.dialog).to_contain_text('"customer": "Grace"')
+    ui.view_in_both_themes("decoded-record")
+    ui.button("Hex").click()
+    expect(ui.dialog).to_contain_text("00 00 00 00 01 54")
+    ui.dialog.get_by_role("link", name="Schema id 1").click()
+    expect(ui.main.get_by_role("region", name="Version 1")).to_contain_text('"customer"')
+
+
+def hostile_subject(ui):
+    ui.go_to("Schemas")
+    ui.start("Register schema")
+    ui.fill({"Subject": HOSTILE, "Schema": '"string"'})
+    ui.button("Check").click()
+    ui.finish("Register")
+    ui.expect_title(HOSTILE)
+    ui.start("Change level")
+    ui.select("Level", "FULL")
+    assert "FULL" in ui.run_command()
+    ui.finish("Apply")
+    expect(ui.stat("Compatibility")).to_have_text("FULL")
+    ui.start("Delete")
+    assert HOSTILE in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.stat("Versions")).to_have_text("0")
+    ui.go_to("Schemas")
+    # A subject without live versions is "not found".
+    ui.errors = [it for it in ui.errors if not re.match(r"Failed to load resource: .* 404 .*/versions$", it)]
+    expect(ui.column("Subjects", "Subject")).to_have_text(["orders-value"])
+    expect(ui.column("Subjects", "Latest version")).to_have_text(["2"])
+    ui.view_in_both_themes("schemas")
+
+
+def check_schemas(browser, options):
+    with WebBroker(*SMALL_BROKER) as broker:
+        environment = {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"], "CORELOG_SCHEMA_REGISTRY_URL": f"{broker.api.origin}/registry"}
+        Console(browser, broker.api, options, environment).run(register_schemas, compare_versions, find_decoded_record, hostile_subject)
+        broker.check_alive()
+
+
 def log_in(ui, user, password=None):
     ui.expect_title("Log in to Corelog")
     ui.fill({"User name": user, "Password": password or PASSWORDS[user]})
@@ -737,6 +829,8 @@ def limited_user(ui):
     for section in "Mirrors", "Clients", "ACLs", "Users":
         ui.go_to(section)
         expect(ui.main.get_by_role("alert")).to_contain_text("Permission denied")
+    ui.go_to("Schemas")
+    expect(ui.main).to_contain_text("No schemas")
     ui.go_to("Overview")
     expect(ui.main).to_contain_text("Traffic, disks and events are hidden")
     expect(ui.stat("Topics")).to_have_text("1")
@@ -823,8 +917,8 @@ def check_certificate(browser, options):
 
 
 def main():
-    parts = {"cluster": check_cluster, "decommission": check_decommission, "mirror": check_mirror, "password": check_password,
-             "token": check_token, "certificate": check_certificate}
+    parts = {"cluster": check_cluster, "decommission": check_decommission, "mirror": check_mirror, "schemas": check_schemas,
+             "password": check_password, "token": check_token, "certificate": check_certificate}
     parser = argparse.ArgumentParser(prog="console.sh")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (all)")
     parser.add_argument("--keep", type=Path, metavar="DIR")

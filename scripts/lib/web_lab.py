@@ -113,5 +113,5 @@ def new_context(browser, files=None, **options):
         route.fulfill(path=file, headers=policy) if file.is_file() else route.fulfill(status=404)
 
     if files:
-        context.route(lambda url: "/api/v1/" not in url and url.startswith("http"), serve)
+        context.route(lambda url: "/api/v1/" not in url and "/registry/" not in url and url.startswith("http"), serve)
     return context

@@ -19,6 +19,8 @@ import { NodePage } from './pages/node.js';
 import { NodesPage } from './pages/nodes.js';
 import { OverviewPage } from './pages/overview.js';
 import { RecordsPage } from './pages/records.js';
+import { SchemasPage } from './pages/schemas.js';
+import { SubjectPage } from './pages/subject.js';
 import { TopicPage } from './pages/topic.js';
 import { TopicsPage } from './pages/topics.js';
 import { UsersPage } from './pages/users.js';
@@ -30,6 +32,8 @@ const ROUTES = [
   ['topics', TopicsPage],
   ['topics/:name', TopicPage],
   ['topics/:name/records', RecordsPage],
+  ['schemas', SchemasPage],
+  ['schemas/:name', SubjectPage],
   ['groups', GroupsPage],
   ['groups/:name', GroupPage],
   ['mirrors', MirrorsPage],

@@ -8,6 +8,7 @@ mod cluster;
 mod container;
 mod dev;
 mod environment;
+mod external_registry;
 mod format_options;
 mod kraft;
 mod listeners;
@@ -36,6 +37,8 @@ use engine::replication::ReplicationTimeouts;
 
 use self::container::ContainerSettings;
 use self::environment::Environment;
+pub use self::external_registry::ExternalRegistryConfig;
+use self::external_registry::ExternalRegistryFlags;
 use self::kraft::KraftSettings;
 use self::providers::Providers;
 pub use self::sizes::{
@@ -93,6 +96,12 @@ pub struct Serve {
     /// localhost and the node's advertised names are always accepted. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Network")]
     console_host: Vec<String>,
+    /// Also serve the schema registry at the root of this address, by custom with port 8081, for tools that accept no
+    /// path in its URL. The registry is always under /registry of the --http address, unless --console is off
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
+    schema_registry: Option<String>,
+    #[command(flatten)]
+    external_registry: ExternalRegistryFlags,
     /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
     /// ./corelog-data]
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
@@ -331,6 +340,8 @@ pub struct Settings {
     pub zero_copy_send: bool,
     /// Address of the HTTP port; `None` if it is disabled.
     pub http: Option<HttpAddress>,
+    /// Address of the schema registry's own port, if it has one.
+    pub schema_registry: Option<SocketAddr>,
     /// The settings of the web console and the admin API.
     pub console: ConsoleConfig,
     /// Whether the operator has accepted data loss with `--accept-loss`. A partition that lost acknowledged records to
@@ -359,6 +370,8 @@ pub struct ConsoleConfig {
     pub is_explicit: bool,
     /// The DNS names, in lower case, that the Host header of a request without TLS may have.
     pub hosts: Vec<String>,
+    /// The registry with which records are decoded, if it is not the built-in one.
+    pub external_registry: Option<ExternalRegistryConfig>,
 }
 
 /// The requests that the admin API accepts.
@@ -372,7 +385,7 @@ pub enum ConsoleMode {
     Off,
 }
 
-const DEFAULT_HTTP: &str = "127.0.0.1:9644";
+pub(crate) const DEFAULT_HTTP: &str = "127.0.0.1:9644";
 const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 
@@ -608,6 +621,7 @@ impl Serve {
                 Some(size) => BypassPolicy::MinBatch(parse_journal_bypass(size)?),
             },
             http,
+            schema_registry: self.schema_registry.as_deref().map(resolve).transpose()?,
             console,
             io: IoBackend::parse(self.io.as_deref().unwrap_or("auto")).map_err(|reason| format!("{reason}."))?,
             direct_io: match self.direct_io.as_deref() {
@@ -649,6 +663,7 @@ impl Serve {
             mode,
             is_explicit: self.console.is_some(),
             hosts: hosts.map(str::to_ascii_lowercase).collect(),
+            external_registry: self.external_registry.config()?,
         })
     }
 
@@ -835,8 +850,10 @@ impl Serve {
         fill(&mut self.io, take("io"));
         fill(&mut self.direct_io, take("direct-io"));
         fill(&mut self.http, take("http"));
+        fill(&mut self.schema_registry, take("schema-registry"));
         fill(&mut self.console, take("console"));
         fill_list(&mut self.console_host, take("console-host"));
+        self.external_registry.fill(&mut take);
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));
         let spin_us = take("spin-us").map(|text| number("spin-us", text)).transpose()?;

@@ -20,11 +20,14 @@ mod gateway;
 pub mod host;
 pub mod http;
 pub mod mirror_dir;
+mod registry;
 pub mod remote_store;
 pub mod run_files;
 mod runtime;
 pub mod sizing;
 pub mod supervisor;
+
+pub use self::registry::workers::run_if_schema_worker;
 
 #[cfg(test)]
 mod docs;

@@ -43,6 +43,9 @@ use engine::node::{Message, NodeConfig, node_mailboxes};
 static ALLOCATOR: MeasuredAllocator = MeasuredAllocator;
 
 fn main() -> ExitCode {
+    if let Some(status) = corelog::run_if_schema_worker() {
+        return status;
+    }
     if cfg!(target_feature = "crt-static") {
         linux::use_builtin_resolvers();
     }
@@ -324,6 +327,7 @@ impl Node {
             let data_dirs = config::format_dirs(&self.config.node.data_dirs);
             if let Some(url) = self.http.as_ref().and_then(|http| http.console_url.as_ref()) {
                 tracing::info!("web console on {url}");
+                tracing::info!("schema registry on {url}registry");
             }
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.placement);
             let http = self.http.as_ref().map(|http| http.address);

@@ -61,9 +61,15 @@ impl Credentials {
     /// # Errors
     /// If a file cannot be read, or a setting is missing or invalid.
     pub fn read(path: &Path) -> Result<Credentials, String> {
+        Credentials::read_with_configs(path).map(|(credentials, _)| credentials)
+    }
+
+    /// Like [`Credentials::read`], but also returns all settings of the file.
+    pub(crate) fn read_with_configs(path: &Path) -> Result<(Credentials, Configs), String> {
         let configs = properties::parse(&read_file(path)?)?;
-        Credentials::from_configs(&configs)
-            .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))
+        let credentials = Credentials::from_configs(&configs)
+            .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))?;
+        Ok((credentials, configs))
     }
 
     /// Takes the settings of a Kafka client, and reads the stores that they name. Other settings are ignored.

@@ -77,7 +77,7 @@ fn client(url: &Url, ca_certificates: Vec<CertificateDer<'static>>) -> Result<Cl
 }
 
 /// Describes the innermost cause of `error`. The outer errors say only that the request failed.
-fn describe_cause(error: &(dyn Error + 'static)) -> String {
+pub fn describe_cause(error: &(dyn Error + 'static)) -> String {
     let Some(error) = error.downcast_ref::<io::Error>() else {
         return error.source().map_or_else(|| error.to_string(), describe_cause);
     };

@@ -69,13 +69,21 @@ impl TokenSource {
         })
     }
 
-    /// Returns the client's first SASL message. A token is used for half of its lifetime. Getting the next one blocks
-    /// for up to ten seconds.
+    /// Returns the client's first SASL message.
+    ///
+    /// # Errors
+    /// As [`TokenSource::token`].
+    pub fn first_message(&self) -> Result<Vec<u8>, String> {
+        Ok(format!("n,,\x01auth=Bearer {}\x01{}\x01", self.token()?, self.extensions).into())
+    }
+
+    /// Returns an access token. A token is used for half of its lifetime. Getting the next one blocks for up to ten
+    /// seconds.
     ///
     /// # Errors
     /// If no token can be had. The message has no secret.
     #[expect(clippy::disallowed_methods, reason = "only tools that run on a real clock log in")]
-    pub fn first_message(&self) -> Result<Vec<u8>, String> {
+    pub fn token(&self) -> Result<String, String> {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let (token, until) = match cached.take().filter(|(_, until)| now < *until) {
@@ -87,9 +95,8 @@ impl TokenSource {
                 fetched.map(|(token, lifetime)| (token, now + lifetime / 2))?
             }
         };
-        let message = format!("n,,\x01auth=Bearer {token}\x01{}\x01", self.extensions);
-        *cached = Some((token, until));
-        Ok(message.into())
+        *cached = Some((token.clone(), until));
+        Ok(token)
     }
 
     fn fetch(&self) -> Result<(String, Duration), String> {

@@ -6,6 +6,7 @@ use clap::Args;
 
 use crate::client::Credentials;
 use crate::contexts::Contexts;
+use crate::properties::Configs;
 
 const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:9092";
 
@@ -33,6 +34,8 @@ pub struct Target {
     pub bootstrap: Vec<String>,
     /// The TLS and SASL settings.
     pub credentials: Credentials,
+    /// All settings of the client properties file, including those for a schema registry.
+    pub configs: Configs,
     /// The name of the context that was used, if any.
     pub context: Option<String>,
 }
@@ -77,8 +80,9 @@ impl ClusterFlags {
         };
         let file = self.command_config.clone().or_else(|| context?.command_config);
         let file = file.or_else(|| variable("CORELOG_COMMAND_CONFIG").map(PathBuf::from));
-        let credentials = file.as_deref().map_or(Ok(Credentials::default()), Credentials::read)?;
-        Ok(Target { bootstrap, credentials, context: name })
+        let (credentials, configs) =
+            file.as_deref().map(Credentials::read_with_configs).transpose()?.unwrap_or_default();
+        Ok(Target { bootstrap, credentials, configs, context: name })
     }
 
     /// Returns the flags that were given, with their values, for a command that the operator may run next.

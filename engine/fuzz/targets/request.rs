@@ -114,6 +114,7 @@ apis! {
     CorelogDiagnostics => CorelogDiagnosticsRequest;
     CorelogSummary => CorelogSummaryRequest;
     CorelogMirrors => CorelogMirrorsRequest;
+    CorelogSchemas => CorelogSchemasRequest;
     DescribeTransactions => DescribeTransactionsRequest;
     ListTransactions => ListTransactionsRequest;
     ConsumerGroupHeartbeat => ConsumerGroupHeartbeatRequest;

@@ -25,7 +25,8 @@ use crate::shard::storage::hung_disks::DiskReports;
 use crate::shard::tiering::RemoteTier;
 use crate::shard::transaction_ends::TransactionEnds;
 
-use crate::shard::{PublishedImage, Shard};
+use crate::metadata::MetadataImage;
+use crate::shard::{PublishedImage, Shard, SubjectIds};
 
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
@@ -40,7 +41,6 @@ use crate::log::journal::DiskFailure;
 use crate::log::journal::device::NodeDevices;
 use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
 use crate::memory::{self, Allowance, CachePool, MemoryBudget};
-use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::metadata::image::LocalImage;
 use crate::metadata::partitions::PartitionState;
@@ -393,6 +393,17 @@ impl Core {
         }
     }
 
+    /// Lets this core's shard validate the schema ids of produced records with `registry`.
+    pub fn validate_schema_ids_with(&self, registry: Arc<dyn SubjectIds>) {
+        self.shard().schema_ids.connect(registry);
+    }
+
+    /// Calls `observe` with each later metadata image, before the change that has caused it is acknowledged. The core
+    /// must have a shard. Only the first call counts.
+    pub fn observe_images(&self, observe: impl Fn(&Arc<MetadataImage>) + 'static) {
+        self.shard().image_observer.get_or_init(|| Box::new(observe));
+    }
+
     pub(crate) fn shard(&self) -> Rc<Shard> {
         self.0.shard.borrow().clone().expect("this core must have a shard")
     }
@@ -434,8 +445,19 @@ impl Core {
         for (index, part) in parts.into_iter().enumerate() {
             let shard = shards.next().expect("every batch has a shard");
             let reply_to = pending.address(index);
-            let mut batch =
-                ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to, shard, prevalidation: None };
+            let mut batch = ProduceBatch {
+                part,
+                acks,
+                version,
+                origin,
+                sent_at,
+                deadline,
+                reply_to,
+                shard,
+                prevalidation: None,
+                expected_end: None,
+                has_waited_for_registry: false,
+            };
             if let Some(error) = errors.get(index).filter(|error| **error != ErrorCode::None) {
                 batch.reject_retriable(*error);
             }

@@ -29,6 +29,7 @@ mod metadata_core;
 mod operations;
 mod recovery;
 pub mod remote_admin;
+pub mod schema_log;
 pub mod share_groups;
 mod start;
 mod strays;

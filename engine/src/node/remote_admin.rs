@@ -5,6 +5,7 @@
 
 mod backups;
 mod restore;
+mod schemas;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

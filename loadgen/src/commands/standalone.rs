@@ -106,6 +106,7 @@ fn producer_settings(args: &ProduceArgs) -> Result<ProducerSettings> {
                 .unwrap_or(fitting),
             value_bytes: args.record_bytes,
             keys: args.keys,
+            schema_id: args.schema_id,
             filler: args.payload.into(),
             codec: args.compression.into(),
         },

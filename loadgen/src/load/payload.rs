@@ -12,6 +12,7 @@
 //! | 24 | due time u64: the scheduled send time, CLOCK_MONOTONIC in ns |
 //! | 32 | filler |
 //!
+//! With a schema id, the frame of a schema registry's serializers precedes the stamp: a zero byte and the id as a u32.
 //! The optional key is an 8-byte number derived from the producer and the sequence.
 //!
 //! A [`Template`] is a complete batch with constant filler. Stamping rewrites the header of each record, and derives
@@ -36,6 +37,8 @@ use super::schedule::Random;
 /// record. It is also the minimum value size.
 const STAMP_BYTES: usize = 32;
 const MAGIC: u32 = 0x434c_4731;
+/// Size in bytes of the optional frame before the stamp. Its first byte is zero, unlike that of `MAGIC`.
+const FRAME_BYTES: usize = 5;
 /// Number of bits in the sequence number that loadgen writes into each record value. The sequence number takes the low
 /// bits of a `u64`, and the partition takes the high bits.
 const SEQUENCE_BITS: u32 = 40;
@@ -99,21 +102,26 @@ pub(crate) struct BatchFormat {
     pub(crate) value_bytes: usize,
     /// Number of distinct keys; `None` if records have no key.
     pub(crate) keys: Option<u64>,
+    /// The schema id in the frame at the start of each value; `None` if values have no frame.
+    pub(crate) schema_id: Option<u32>,
     pub(crate) filler: Filler,
     pub(crate) codec: Codec,
 }
 
 impl BatchFormat {
     pub(crate) fn validate(&self) -> anyhow::Result<()> {
-        ensure!(
-            self.value_bytes >= STAMP_BYTES,
-            "a record needs at least {STAMP_BYTES} bytes, for its verification data"
-        );
+        let min_bytes = self.frame().len() + STAMP_BYTES;
+        ensure!(self.value_bytes >= min_bytes, "a record needs at least {min_bytes} bytes, for its verification data");
         ensure!(self.max_records >= 1, "a batch must hold at least one record");
         ensure!(self.keys != Some(0), "the number of keys must be at least 1");
         let bytes = self.max_records.saturating_mul(self.value_bytes);
         ensure!(bytes <= MAX_BATCH_BYTES, "a batch must not exceed {MAX_BATCH_BYTES} bytes");
         Ok(())
+    }
+
+    /// Returns the bytes that precede the stamp in each value.
+    fn frame(&self) -> Vec<u8> {
+        self.schema_id.map(|id| [&[0][..], &id.to_be_bytes()].concat()).unwrap_or_default()
     }
 }
 
@@ -239,7 +247,7 @@ impl Shift {
 /// cheaply before each send.
 struct Layout {
     codec: Codec,
-    /// Byte offset of each record value in the batch.
+    /// Byte offset of each record value in the batch, after the frame if there is one.
     values: Vec<usize>,
     /// Distance in bytes from the start of a record's key to its value; 0 without keys.
     key_distance: usize,
@@ -276,6 +284,7 @@ pub(crate) struct Stamp<'a> {
 /// rewritten.
 pub(crate) struct Template {
     bytes: Vec<u8>,
+    /// Size of each value without its frame.
     value_bytes: usize,
     /// Number of distinct keys; `None` if records have no key.
     keys: Option<u64>,
@@ -300,16 +309,19 @@ struct FixedCrcs {
 impl Template {
     /// Builds the largest batch of a valid `format`. Smaller batches are prefixes of it.
     pub(crate) fn new(format: &BatchFormat, random: &mut Random) -> Template {
-        let BatchFormat { max_records: records, value_bytes, keys, ref filler, codec } = *format;
+        let BatchFormat { max_records: records, value_bytes, keys, ref filler, codec, .. } = *format;
+        let frame = format.frame();
         let mut builder = BatchBuilder::new();
         let mut value = vec![0; value_bytes];
+        value[..frame.len()].copy_from_slice(&frame);
         for _ in 0..records {
-            filler.fill(&mut value[STAMP_BYTES..], random);
+            filler.fill(&mut value[frame.len() + STAMP_BYTES..], random);
             let key = keys.map(|_| [0; KEY_BYTES]);
             builder.append(0, key.as_ref().map(<[u8; KEY_BYTES]>::as_slice), Some(&value), &[]);
         }
         let batch = builder.finish();
-        let layout = Layout::of(&batch, codec);
+        let layout = Layout::of(&batch, codec, frame.len());
+        let value_bytes = value_bytes - frame.len();
         let fixed = layout.fixed(&batch, value_bytes);
         Template { bytes: batch, value_bytes, keys, layout, fixed }
     }
@@ -387,7 +399,7 @@ fn key(number: u64, keys: u64) -> u64 {
 }
 
 impl Layout {
-    fn of(batch: &[u8], codec: Codec) -> Layout {
+    fn of(batch: &[u8], codec: Codec, frame_bytes: usize) -> Layout {
         let view = BatchView::parse(batch).expect("BatchBuilder produces a valid batch");
         let start = batch.as_ptr() as usize;
         let position = |part: &[u8]| part.as_ptr() as usize - start;
@@ -395,7 +407,7 @@ impl Layout {
         let values: Vec<usize> = Records::new(view.records_section(), view.record_count())
             .map(|record| {
                 let record = record.expect("BatchBuilder produces valid records");
-                let value = position(record.value.expect("every template record has a value"));
+                let value = position(record.value.expect("every template record has a value")) + frame_bytes;
                 key_distance = record.key.map_or(0, |key| value - position(key));
                 value
             })
@@ -488,6 +500,10 @@ pub(crate) enum Unverifiable {
 
 /// Decodes the header that loadgen wrote at the start of a record value, after verifying its magic number and checksum.
 pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
+    let value = match value.split_at_checked(FRAME_BYTES) {
+        Some(([0, ..], rest)) => rest,
+        _ => value,
+    };
     let number =
         |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the value is at least STAMP_BYTES long"));
     if value.len() < STAMP_BYTES || number(0) >> 32 != u64::from(MAGIC) {
@@ -519,7 +535,8 @@ mod tests {
     };
 
     fn template(max_records: usize, value_bytes: usize, keys: Option<u64>, filler: Filler, codec: Codec) -> Template {
-        Template::new(&BatchFormat { max_records, value_bytes, keys, filler, codec }, &mut Random::new(1, 2))
+        let format = BatchFormat { max_records, value_bytes, keys, schema_id: None, filler, codec };
+        Template::new(&format, &mut Random::new(1, 2))
     }
 
     fn values(batch: &[u8]) -> Vec<Result<Stamped, Unverifiable>> {
@@ -571,6 +588,24 @@ mod tests {
             u64::from_be_bytes(key.try_into().unwrap())
         });
         assert!(keys.collect::<std::collections::BTreeSet<_>>().into_iter().eq(0..50));
+    }
+
+    #[test]
+    fn framed_values_begin_with_the_schema_id() {
+        for keys in [None, Some(5)] {
+            let filler = Filler::Random;
+            let schema_id = Some(258);
+            let format = BatchFormat { max_records: 4, value_bytes: 40, keys, schema_id, filler, codec: Codec::None };
+            let template = Template::new(&format, &mut Random::new(1, 2));
+            let batch = template.stamp(&mut Bytes::new(), &Stamp { records: 3, ..STAMP });
+            assert_eq!(values(&batch).iter().flatten().count(), 3);
+            let view = BatchView::parse(&batch).unwrap();
+            for record in Records::new(view.records_section(), view.record_count()) {
+                let value = record.unwrap().value.unwrap();
+                assert_eq!(value.len(), 40);
+                assert_eq!(value[..FRAME_BYTES], [0, 0, 0, 1, 2]);
+            }
+        }
     }
 
     #[test]

@@ -141,6 +141,7 @@ macro_rules! with_api_table {
             CorelogRemoteStorage: remote::serve, Inline, ChangesMetadata, Broker, General;
             CorelogOperations: operations::serve, Inline, ChangesMetadata, Broker, General;
             CorelogMirrors: mirrors::serve, Inline, ChangesMetadata, Broker, General;
+            CorelogSchemas: schemas::serve, Inline, Once, Broker, General;
             CorelogLag: lag::serve, Inline, Repeatable, Broker, General;
             CorelogNodeStats: node_stats::serve, Inline, Repeatable, Broker, General;
             CorelogDiagnostics: diagnostics::serve, Inline, Once, Broker, General;

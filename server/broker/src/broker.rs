@@ -30,6 +30,7 @@ use engine::metadata::slots::Role;
 use engine::node::remote_admin::RemoteAdmin;
 use engine::node::{Core, NodeConfig};
 use engine::protocol::MAX_ELEMENTS;
+use engine::shard::SubjectIds;
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
@@ -97,6 +98,8 @@ pub struct SharedState {
     pub lag_history: SharedTable<LagHistory>,
     /// The sources of mirrors, their rate limiters and their status.
     pub mirrors: Arc<engine::mirror::NodeMirrors>,
+    /// The schema registry, for the validation of produced records. Set before the cores start.
+    pub subject_ids: SharedSubjectIds,
     /// The memory budget of the HTTP server.
     pub http_memory: Arc<HttpMemory>,
     /// The identity of this process in inter-node frames. Set before clients can connect, except on a single node.
@@ -109,13 +112,23 @@ pub struct SharedState {
     pub stats: Mutex<BTreeMap<usize, Arc<CoreStats>>>,
 }
 
+/// The registry that the shards ask for schema ids, if the node has one.
+#[derive(Default)]
+pub struct SharedSubjectIds(pub OnceLock<Arc<dyn SubjectIds>>);
+
+impl std::fmt::Debug for SharedSubjectIds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SharedSubjectIds")
+    }
+}
+
 impl SharedState {
     /// Returns the statistics of the cores that have started, in the order of their indexes.
     pub fn core_stats(&self) -> Vec<Arc<CoreStats>> {
         self.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
     }
 
-    /// Returns the cluster metadata as of up to a second ago. It is empty while the node starts.
+    /// Returns the cluster metadata that the cores use. It is empty while the node starts.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.image.lock().expect("the image lock is not poisoned").clone()
     }
@@ -126,8 +139,11 @@ impl SharedState {
     }
 
     pub(crate) fn set_image(&self, image: Arc<MetadataImage>) {
-        let _freed_after_unlocking =
-            std::mem::replace(&mut *self.image.lock().expect("the image lock is not poisoned"), image);
+        let mut current = self.image.lock().expect("the image lock is not poisoned");
+        let replaced = (image.offset >= current.offset).then(|| std::mem::replace(&mut *current, image));
+        // Freeing an image can take long.
+        drop(current);
+        drop(replaced);
     }
 }
 

@@ -149,6 +149,11 @@ impl Client {
         self.principal.get().expect("handlers only receive requests from authenticated clients")
     }
 
+    /// Returns true if the HTTP server of a node has opened the connection.
+    pub fn is_gateway(&self) -> bool {
+        self.gateway.is_some()
+    }
+
     /// Returns the principal and host to match against ACLs.
     pub fn subject(&self) -> Subject<'_> {
         Subject { principal: self.principal(), host: &self.host }

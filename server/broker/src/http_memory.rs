@@ -21,6 +21,8 @@ const GROWTH_STEPS: usize = 16;
 pub struct HttpMemory {
     limit: usize,
     used: AtomicUsize,
+    /// The bytes of all [`Overhead`]s.
+    overhead: AtomicUsize,
     recent_peak: AtomicUsize,
     on_growth: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -50,7 +52,7 @@ impl HttpMemory {
     /// Lowers the recent peak by a quarter, but not below the current use. Called every few seconds.
     pub(crate) fn decay(&self) {
         self.recent_peak.store(self.recent_peak() / 4 * 3, Relaxed);
-        self.recent_peak.fetch_max(self.used.load(Relaxed), Relaxed);
+        self.recent_peak.fetch_max(self.used.load(Relaxed) + self.overhead.load(Relaxed), Relaxed);
     }
 
     /// Sets the function that makes the shards read the recent peak at once. Only the first call counts.
@@ -63,11 +65,32 @@ impl HttpMemory {
         Charge { memory: self.clone(), bytes: AtomicUsize::new(0) }
     }
 
+    /// Makes the shards leave `bytes` free, without taking them from the requests. The caller must have a limit of its
+    /// own.
+    pub fn add_overhead(self: &Arc<Self>, bytes: usize) -> Overhead {
+        self.overhead.fetch_add(bytes, Relaxed);
+        self.raise_peak(self.used.load(Relaxed));
+        Overhead { memory: self.clone(), bytes }
+    }
+
     fn raise_peak(&self, used: usize) {
+        let used = used + self.overhead.load(Relaxed);
         let step = |bytes: usize| bytes / (self.limit / GROWTH_STEPS).max(1);
         if step(self.recent_peak.fetch_max(used, Relaxed)) < step(used) {
             self.on_growth.get().into_iter().for_each(|wake_shards| wake_shards());
         }
+    }
+}
+
+/// Memory beside the budget, such as the stack of a child process. It is released on drop.
+pub struct Overhead {
+    memory: Arc<HttpMemory>,
+    bytes: usize,
+}
+
+impl Drop for Overhead {
+    fn drop(&mut self) {
+        self.memory.overhead.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -145,5 +168,7 @@ mod tests {
         assert_eq!(memory.recent_peak(), 16 << 20);
         (0..100).for_each(|_| memory.decay());
         assert_eq!((memory.recent_peak(), memory.used.load(Relaxed)), (0, 0));
+        let _overhead = memory.add_overhead(4 << 20);
+        assert!(memory.empty_charge().try_grow(16 << 20) && memory.recent_peak() == 20 << 20);
     }
 }

@@ -178,6 +178,14 @@ async fn serve_until_stopped(
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
     if config.node.is_broker() {
+        if let Some(registry) = shared.subject_ids.0.get() {
+            broker.core.validate_schema_ids_with(registry.clone());
+        }
+        if first {
+            let config = config.clone();
+            shared.set_image(broker.image().share());
+            broker.core.observe_images(move |image| config.shared.set_image(image.clone()));
+        }
         broker.io().spawn(Class::Replication, engine::mirror::run(broker.mirroring.clone()));
         let (monitor, broker) = (LagMonitor::new(broker.core.clone()), broker.clone());
         broker.io().clone().spawn(Class::Background, monitor.run(move || broker.is_stopping()));

@@ -65,8 +65,8 @@ export function Dialog({ title, isWide, isBusy, children }) {
  * A form that makes one change.
  *
  * `apply` makes the change and returns the message for a toast. With `preview`, which is `{input, load, render,
- * canApply, isAutomatic}`, the change needs a plan for the current `input` first, and `apply` receives that plan. Enter
- * then only loads the plan, so that pressing it twice changes nothing.
+ * canApply, isAutomatic, label}`, the change needs a plan for the current `input` first, and `apply` receives that
+ * plan. Enter then only loads the plan, so that pressing it twice changes nothing.
  */
 export function ActionDialog(props) {
   const { title, action, command, apply, preview, isDangerous, isReady = true, isWide, children } = props;
@@ -120,7 +120,9 @@ export function ActionDialog(props) {
           ${task && html`<${Spinner} />`}
           <button type="button" class="button" disabled=${task === 'apply'} onClick=${closeDialog}>Cancel</button>
           ${preview && html`
-            <button type="submit" class=${classes('button', !plan && 'primary')} disabled=${!isReady}>Preview</button>`}
+            <button type="submit" class=${classes('button', !plan && 'primary')} disabled=${!isReady}>
+              ${preview.label ?? 'Preview'}
+            </button>`}
           <button type=${preview ? 'button' : 'submit'} disabled=${!canApply} aria-disabled=${Boolean(task)}
             class=${classes('button', (plan || !preview) && (isDangerous ? 'destructive' : 'primary'))}
             onClick=${preview && ((event) => event.currentTarget.form.reportValidity() && applyChange())}>

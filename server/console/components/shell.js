@@ -17,6 +17,7 @@ const SECTIONS = [
   ['', 'Overview'],
   ['nodes', 'Nodes'],
   ['topics', 'Topics'],
+  ['schemas', 'Schemas'],
   ['groups', 'Groups'],
   ['mirrors', 'Mirrors'],
   ['clients', 'Clients'],

@@ -6,61 +6,102 @@ import { Input, namedPairs, optionalNumber, Pairs, Select, useForm } from '../co
 import { Facts, Segments } from '../components/layout.js';
 import { Notice } from '../components/states.js';
 import { Table, textColumn } from '../components/table.js';
-import { Muted, Text } from '../components/text.js';
+import { Message, Muted, Text } from '../components/text.js';
 import { path, request } from '../lib/api.js';
 import * as commands from '../lib/commands.js';
 import * as format from '../lib/format.js';
 import { indentJson, isJsonDocument } from '../lib/json.js';
-import { hexDump, hexPreview, isBinary, toBytes } from '../lib/record-data.js';
+import { asBinary, hexDump, hexPreview, isBinary, toBytes } from '../lib/record-data.js';
+import { formatName } from '../lib/registry.js';
+import { useResource } from '../lib/resource.js';
+import { links } from '../lib/router.js';
 import { html, useMemo, useState } from '../lib/ui.js';
 
 const FIRST_SHOWN_LENGTH = 16_000;
 const MAX_SHOWN_HEADERS = 100;
 const VALUE_FORMATS = [['text', 'Text'], ['base64', 'Base64'], ['null', 'Null (tombstone)']];
 
+const schemaName = ({ schema_id, schema_guid }) =>
+  (schema_id === undefined && schema_guid ? `Schema ${schema_guid}` : `Schema id ${schema_id ?? format.UNKNOWN}`);
+
 /** The start of a key, a value or a part of a header, on one line. */
-export function DataPreview({ data, max = 200 }) {
+export function DataPreview({ data, decoded, max = 200 }) {
+  if (decoded?.json !== undefined) {
+    return html`
+      <span class="tag info" title=${schemaName(decoded)}>${formatName(decoded.format)}</span>
+      ${' '}<span class="mono"><${Text} value=${decoded.json} max=${max} /></span>`;
+  }
+  if (decoded) {
+    const reason = format.visible(decoded.error.slice(0, 1_000));
+    const start = asBinary(isBinary(data) ? data : data.slice(0, max));
+    return html`<span class="tag warning" title=${reason}>not decoded</span> <${DataPreview} data=${start} />`;
+  }
   if (data === null) return html`<span class="tag">null</span>`;
   if (data === '') return html`<span class="tag">empty</span>`;
   if (isBinary(data)) return html`<span class="tag">hex</span> <span class="mono">${hexPreview(data)}</span>`;
   return html`<span class="mono"><${Text} value=${data} max=${max} /></span>`;
 }
 
-function DataViewer({ label, data }) {
+/** The format and the schema of decoded data. It links to a version with that schema, preferably one of `subject`. */
+function SchemaOf({ decoded, subject }) {
+  const isKnown = decoded.format && decoded.schema_id !== undefined && !decoded.is_external;
+  const { data: versions } = useResource(isKnown && path`/registry/schemas/ids/${decoded.schema_id}/versions`, {
+    query: { deleted: true },
+  });
+  const found = versions?.find((it) => it.subject === subject) ?? versions?.[0];
+  const name = schemaName(decoded);
+  return html`
+    ${decoded.format && html`<span class="tag info">${formatName(decoded.format)}</span>`}
+    <span class="hint">
+      ${found ? html`<a href=${links.subject(found.subject, { version: found.version })}>${name}</a>` : name}
+    </span>`;
+}
+
+function DataViewer({ label, data, decoded, subject }) {
+  const json = decoded?.json;
   const bytes = useMemo(() => toBytes(data), [data]);
+  const raw = useMemo(() => (decoded ? asBinary(data) : data), [data]);
   const views = useMemo(() => {
+    if (decoded) return [...(json === undefined ? [] : ['Decoded']), 'Hex', 'Text', 'Base64'];
     if (isBinary(data)) return ['Hex', 'Text', 'Base64'];
     return isJsonDocument(data) ? ['JSON', 'Text', 'Hex'] : ['Text', 'Hex'];
   }, [data]);
   const [view, setView] = useState(views[0]);
   const [max, setMax] = useState(FIRST_SHOWN_LENGTH);
   const text = {
+    Decoded: () => (isJsonDocument(json) ? indentJson(json, max) : json),
     JSON: () => indentJson(data, max),
     Text: () => (isBinary(data) ? new TextDecoder().decode(bytes) : data),
     Hex: () => hexDump(bytes, max),
-    Base64: () => data.base64,
+    Base64: () => raw.base64,
   }[view]();
+  const rawCopy = isBinary(raw) ? { text: raw.base64, form: ' as Base64' } : { text: raw, form: '' };
+  const copy = view === 'Decoded' ? { text: json, form: ' as JSON' } : rawCopy;
   return html`
     <section class="data-viewer" aria-label=${label}>
       <div class="row">
         <h3>${label}</h3>
         <span class="hint">${format.bytes(bytes.length)}</span>
+        ${decoded && html`<${SchemaOf} decoded=${decoded} subject=${subject} />`}
         <div class="actions">
           <${Segments} label=${`${label} format`} options=${views.map((it) => [it, it])} value=${view}
             onChange=${setView} />
-          <${CopyButton} label=${`Copy ${label.toLowerCase()}${isBinary(data) ? ' as Base64' : ''}`}
-            text=${isBinary(data) ? data.base64 : data} />
+          <${CopyButton} label=${`Copy ${label.toLowerCase()}${copy.form}`} text=${copy.text} />
         </div>
       </div>
+      ${decoded?.error && html`
+        <${Notice} tone="warning">
+          <strong>Not decoded.</strong> <${Message} value=${format.capitalize(decoded.error)} />
+        <//>`}
       <pre tabindex="0"><${Text} value=${text} max=${max} isMultiline /></pre>
       ${text.length > max && html`
         <button type="button" class="button small" onClick=${() => setMax(2 * max)}>Show more</button>`}
     </section>`;
 }
 
-const Data = ({ label, data }) => (data === null || data === ''
+const Data = ({ label, data, decoded, subject }) => (data === null || (data === '' && !decoded)
   ? html`<div class="row"><h3>${label}</h3><${DataPreview} data=${data} /></div>`
-  : html`<${DataViewer} label=${label} data=${data} />`);
+  : html`<${DataViewer} label=${label} data=${data} decoded=${decoded} subject=${subject} />`);
 
 function Timestamp({ ms }) {
   const [local, ...others] = new Set([format.timestamp(ms), format.utc(ms), String(ms)]);
@@ -71,8 +112,8 @@ export const RecordDialog = ({ topic, record, onProduced }) => html`
   <${Dialog} title=${`Record at offset ${record.offset} of partition ${record.partition}`} isWide>
     <div class="dialog-body">
       <${Timestamp} ms=${record.timestamp} />
-      <${Data} label="Key" data=${record.key} />
-      <${Data} label="Value" data=${record.value} />
+      <${Data} label="Key" data=${record.key} decoded=${record.key_decoded} subject=${`${topic}-key`} />
+      <${Data} label="Value" data=${record.value} decoded=${record.value_decoded} subject=${`${topic}-value`} />
       ${record.headers.length > 0 && html`
         <section class="preview wrapping">
           <${Table} label="Headers" rows=${record.headers.slice(0, MAX_SHOWN_HEADERS)} columns=${[
@@ -98,15 +139,15 @@ async function produce(topic, record, onProduced) {
 const TombstoneNotice = () =>
   html`<${Notice} tone="warning">In a compacted topic, a tombstone deletes the earlier records with its key.<//>`;
 
-function ResendDialog({ topic, record: { partition, key, value, headers }, onProduced }) {
+function ResendDialog({ topic, record: { partition, key, value, headers, ...rest }, onProduced }) {
   const record = { partition, key, value, headers };
   return html`
     <${ActionDialog} title="Resend the record" action="Resend" command=${commands.produce(topic, record)}
       apply=${() => produce(topic, record, onProduced)}>
       <p>This writes the same key, value and headers to partition ${partition} again, with the current time.</p>
       <${Facts} items=${[
-        ['Key', html`<${DataPreview} data=${key} />`],
-        ['Value', html`<${DataPreview} data=${value} />`],
+        ['Key', html`<${DataPreview} data=${key} decoded=${rest.key_decoded} />`],
+        ['Value', html`<${DataPreview} data=${value} decoded=${rest.value_decoded} />`],
         ['Headers', format.number(headers.length)],
       ]} />
       ${value === null && html`<${TombstoneNotice} />`}

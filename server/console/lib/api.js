@@ -1,4 +1,4 @@
-// Requests to the admin API.
+// Requests to the admin API and the schema registry.
 
 import { parseJson, toJson } from './json.js';
 import { load } from './storage.js';
@@ -7,6 +7,11 @@ import { Store } from './ui.js';
 export const CSRF_TOKEN_KEY = 'corelog.csrf_token';
 
 const PREFIX = '/api/v1';
+/** A target that begins like this is not below PREFIX. */
+const REGISTRY_PREFIX = '/registry/';
+const REGISTRY_TITLES = {
+  401: 'Not logged in', 403: 'Permission denied', 404: 'Not found', 409: 'Not compatible', 422: 'Refused',
+};
 const PROBLEM_PREFIX = 'urn:corelog:problem:';
 const READ_TIMEOUT_MS = 20_000;
 const CHANGE_TIMEOUT_MS = 90_000;
@@ -55,11 +60,16 @@ function lostConnection(method) {
   return new ApiError({ status: 0, title: 'No connection', detail, may_have_changed: method !== 'GET' });
 }
 
-async function errorOf(response) {
+async function errorOf(method, response) {
   // A proxy can respond with a body in any format.
   const problem = await response.json().catch(() => null);
   const fallback = { title: 'Request failed', detail: `The response has the HTTP status ${response.status}.` };
-  return new ApiError({ ...fallback, ...problem, status: response.status });
+  const fromRegistry = problem?.error_code && {
+    title: REGISTRY_TITLES[response.status] ?? fallback.title,
+    detail: problem.message,
+    may_have_changed: method !== 'GET' && response.status >= 500,
+  };
+  return new ApiError({ ...fallback, ...(fromRegistry || problem), status: response.status });
 }
 
 async function send(method, target, { query, body, signal }) {
@@ -71,14 +81,15 @@ async function send(method, target, { query, body, signal }) {
   const token = load(CSRF_TOKEN_KEY);
   const headers = { ...(token && { 'X-CSRF-Token': token }), ...(body && { 'Content-Type': 'application/json' }) };
   const options = { method, headers, body: body && toJson(body), signal, cache: 'no-store' };
-  const response = await fetch(PREFIX + target + queryString(query), options).catch((error) => {
+  const prefix = target.startsWith(REGISTRY_PREFIX) ? '' : PREFIX;
+  const response = await fetch(prefix + target + queryString(query), options).catch((error) => {
     throw error.name === 'AbortError' ? error : lostConnection(method);
   });
   isConnected.set(true);
   const skewMs = Date.parse(response.headers.get('Date')) - Date.now();
   clockSkewMs = Math.abs(skewMs) > MIN_CLOCK_SKEW_MS ? skewMs : 0;
   if (response.status === 401 && target !== '/session') unauthenticatedRequests.set(unauthenticatedRequests.value + 1);
-  if (!response.ok) throw await errorOf(response);
+  if (!response.ok) throw await errorOf(method, response);
   return response;
 }
 

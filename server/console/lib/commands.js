@@ -58,7 +58,7 @@ export const setReplicas = (name, replicas, throttle) => line('topic alter', [na
 export const deleteTopic = (name) => line('topic delete', [name]);
 
 /** `query` has the parameters of GET /topics/NAME/records. The command counts the newest records per partition. */
-export function consume(topic, query, { follow, newestCount }) {
+export function consume(topic, query, { follow, newestCount, decode }) {
   const start = query.newest ? `-${newestCount}` : query.from;
   return line('topic consume', [topic], {
     from: follow ? 'latest' : start !== 'earliest' && start,
@@ -70,6 +70,7 @@ export function consume(topic, query, { follow, newestCount }) {
     'ignore-case': query.ignore_case,
     where: query.field,
     header: query.header,
+    decode,
     json: true,
   });
 }
@@ -83,6 +84,23 @@ export function produce(topic, record) {
   const [input, flags] = fitsFlags ? [value, { key, header, partition }] : [toJson(record), { format: 'json' }];
   return `printf '%s\\n' ${quote(input)} | ${line('topic produce', [topic], flags)}`;
 }
+
+const SCHEMA_FILES = { AVRO: 'schema.avsc', PROTOBUF: 'schema.proto', JSON: 'schema.json' };
+
+/** `references` are pairs of a name and `SUBJECT[:VERSION]`. */
+export function registerSchema(subject, type, references) {
+  const reference = references.map((pair) => pair.join('='));
+  return line('schema register', [subject || 'SUBJECT', SCHEMA_FILES[type] ?? 'FILE'], { reference });
+}
+
+export const getSchema = (subject, version, deleted) => line('schema get', [subject], { version, deleted });
+export const deleteSchema = (subject, version, permanent) => line('schema delete', [subject], { version, permanent });
+export const importSchemas = () => line('schema import', [], { from: 'URL' });
+export const takeOverRegistry = () => line('schema take-over');
+
+/** Without `subject`, the level is the global one. Without `level`, the subject follows the global level. */
+export const setLevel = (subject, level) =>
+  line('schema config', subject === undefined ? [] : [subject], { level, unset: !level && 'config' });
 
 export const seek = (group, { to, topic, partitions }) =>
   line('group seek', [group], { to: to || 'POSITION', topic: partitions ? `${topic}:${partitions}` : topic });

@@ -1,4 +1,5 @@
 // Keys, values and headers. The API sends each as a string, as `{base64}` if it is not UTF-8, or as null.
+// A key or value with a schema id also has a decoded form, with either `json` or an `error`.
 
 import { sum } from './format.js';
 import { toJson } from './json.js';
@@ -10,6 +11,10 @@ export const isBinary = (data) => data !== null && typeof data === 'object';
 
 export const toBytes = (data) =>
   (isBinary(data) ? Uint8Array.from(atob(data.base64), (char) => char.charCodeAt(0)) : new TextEncoder().encode(data));
+
+/** Returns data as `{base64}`. Encoded data is often valid UTF-8 without being text. */
+export const asBinary = (data) =>
+  (isBinary(data) ? data : { base64: btoa(Array.from(toBytes(data), (byte) => String.fromCharCode(byte)).join('')) });
 
 const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join(' ');
 
@@ -31,12 +36,13 @@ export function hexDump(bytes, maxLength) {
 }
 
 /** Estimates the memory that a record occupies in the browser, in bytes. */
-export function recordSize({ key, value, headers }) {
+export function recordSize({ key, value, headers, key_decoded, value_decoded }) {
   const size = (data) => 32 + ((isBinary(data) ? data.base64 : data)?.length ?? 0);
-  return size(key) + size(value) + sum(headers, (header) => size(header.key) + size(header.value));
+  const data = [key, value, key_decoded?.json, value_decoded?.json];
+  return sum(data, size) + sum(headers, (header) => size(header.key) + size(header.value));
 }
 
-/** Downloads records in the format that `corelog topic produce --format json` reads. */
+/** Downloads records, raw and decoded, in the format that `corelog topic produce --format json` reads. */
 export function exportRecords(topic, records) {
   // A replay must write the records of each partition in their original order.
   const ordered = records.toSorted((a, b) => a.partition - b.partition || (a.offset < b.offset ? -1 : 1));

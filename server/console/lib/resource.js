@@ -15,6 +15,8 @@ const SEARCH_DELAY_MS = 200;
 
 const LOADING = Object.freeze({ data: null, error: null });
 
+const get = (target, options) => request('GET', target, options);
+
 const changesInProgress = new Store(0);
 
 /**
@@ -33,9 +35,9 @@ export async function withoutPolling(change) {
 /**
  * Reads `target`, or nothing if it is false. With `everyMs`, it reads again after each pause of that length. A
  * transient error is always retried, and any other error ends the polling until `reload` is called. With `keepsData`,
- * the data of the previous query remains until the new data arrives.
+ * the data of the previous query remains until the new data arrives. `read` replaces the single GET request.
  */
-export function useResource(target, { query, everyMs, timeoutMs, keepsData } = {}) {
+export function useResource(target, { query, everyMs, timeoutMs, keepsData, read = get } = {}) {
   const [reloads, setReloads] = useState(0);
   const key = target && `${reloads} ${target}${queryString(query)}`;
   const [state, setState] = useState(LOADING);
@@ -51,7 +53,7 @@ export function useResource(target, { query, everyMs, timeoutMs, keepsData } = {
     const { signal } = controller;
     (async () => {
       while (!signal.aborted && finishedKey.current !== key) {
-        const { data, error } = await request('GET', target, { query, signal, timeoutMs }).then(
+        const { data, error } = await read(target, { query, signal, timeoutMs }).then(
           (data) => ({ data, error: null }),
           (error) => ({ data: null, error }),
         );
@@ -70,13 +72,13 @@ export function useResource(target, { query, everyMs, timeoutMs, keepsData } = {
 }
 
 /** Reads one page of a list. The result also has `paging`, for the Pager. A new query starts on the first page. */
-export function usePagedResource(target, { query, everyMs = SLOW_MS, limit = PAGE_SIZE } = {}) {
+export function usePagedResource(target, { query, everyMs = SLOW_MS, limit = PAGE_SIZE, read } = {}) {
   const key = target + queryString(query);
   const [position, setPosition] = useState({ key, cursors: [] });
   if (position.key !== key) setPosition({ key, cursors: [] });
   const cursors = position.key === key ? position.cursors : [];
   const pageQuery = { ...query, limit, cursor: cursors.at(-1) };
-  const resource = useResource(target, { query: pageQuery, everyMs, keepsData: true });
+  const resource = useResource(target, { query: pageQuery, everyMs, keepsData: true, read });
   const nextCursor = resource.data?.next_cursor;
   const paging = {
     skipped: cursors.length * limit,

@@ -40,6 +40,7 @@ export const links = {
   node: (id) => path`#/nodes/${id}`,
   topic: (name) => path`#/topics/${name}`,
   records: (name, query) => path`#/topics/${name}/records` + queryString(query),
+  subject: (name, query) => path`#/schemas/${name}` + queryString(query),
   group: (name) => path`#/groups/${name}`,
   mirror: (name) => path`#/mirrors/${name}`,
   explain: (kind, name) => (kind ? path`#/explain/${kind}/${name}` : '#/explain'),

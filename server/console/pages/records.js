@@ -57,8 +57,8 @@ function Records({ topic, records, onProduced }) {
         column('Timestamp', (it) => html`<span class="muted">${format.timestamp(it.timestamp)}</span>`),
         numberColumn('Partition', (it) => it.partition),
         numberColumn('Offset', offset),
-        textColumn('Key', '16%', (it) => html`<${DataPreview} data=${it.key} />`),
-        textColumn('Value', '60%', (it) => html`<${DataPreview} data=${it.value} />`),
+        textColumn('Key', '16%', (it) => html`<${DataPreview} data=${it.key} decoded=${it.key_decoded} />`),
+        textColumn('Value', '60%', (it) => html`<${DataPreview} data=${it.value} decoded=${it.value_decoded} />`),
         numberColumn('Headers', (it) => it.headers.length || ''),
       ]} />`;
 }
@@ -132,6 +132,7 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
   const reader = useRecords(name, view);
   const isTailing = view.isTail && ACTIVE_STATUSES.includes(reader.status);
   const positionInput = POSITION_INPUTS[values.start];
+  const decode = reader.records.some((it) => it.key_decoded || it.value_decoded);
 
   function onSubmit(event) {
     event.preventDefault();
@@ -162,6 +163,6 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
         </button>
       </div>
     </form>
-    <${Command} line=${commands.consume(name, query, { follow: isTailing, newestCount: PAGE_RECORDS })} />
+    <${Command} line=${commands.consume(name, query, { follow: isTailing, newestCount: PAGE_RECORDS, decode })} />
     <${Results} topic=${name} view=${view} reader=${reader} onRetry=${readAgain} onProduced=${onProduced} />`;
 }

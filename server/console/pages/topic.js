@@ -4,6 +4,7 @@ import { GroupState, Lag, PartitionState, TopicState } from '../components/healt
 import { BarWithValue, Card, PageHeader, Stat, Stats } from '../components/layout.js';
 import { CopyNotice } from '../components/mirrors.js';
 import { OperationsCard } from '../components/operations.js';
+import { SubjectLinks } from '../components/schemas.js';
 import { Loaded } from '../components/states.js';
 import { column, numberColumn, ResourceTable, Table, textColumn } from '../components/table.js';
 import { Muted, Name } from '../components/text.js';
@@ -23,6 +24,7 @@ export const TopicTabs = ({ name, current }) => html`
   <nav class="tabs" aria-label="Topic">
     ${[['Details', links.topic(name)], ['Records', links.records(name)]].map(([label, href]) =>
       html`<a href=${href} aria-current=${label === current ? 'page' : null}>${label}</a>`)}
+    <${SubjectLinks} topic=${name} />
   </nav>`;
 
 const Totals = ({ topic: { partitions, replicas, nodes, local_bytes, remote_bytes, skew, usage } }) => html`

@@ -31,9 +31,12 @@ CRATES_WITHOUT_TEXT = {
     "glommio": ("Apache-2.0", "Copyright 2020 Datadog, Inc.\n"
                 "This product includes software developed at Datadog (https://www.datadoghq.com/)."),
     "include_dir": ("MIT", "Copyright (c) Michael Bryan"),
+    **dict.fromkeys(["jsonschema-graph", "jsonschema-regex", "jsonschema-value"],
+                    ("MIT", "Copyright (c) 2020-2026 Dmitry Dygalo")),
     **dict.fromkeys(["plotters", "plotters-backend", "plotters-svg"], ("MIT", "Copyright (c) 2019 Hao Hou")),
     "raft-proto": ("Apache-2.0", "Copyright 2019 TiKV Project Authors"),
     "rasciigraph": ("MIT", "Copyright (c) Orhan Balci"),
+    **dict.fromkeys(["uuid-simd", "vsimd"], ("MIT", "Copyright (c) Nugine")),
 }
 # liburing and zstd offer the GPL or LGPL as an alternative. Corelog uses them under their MIT and BSD licenses.
 UNUSED_ALTERNATIVES = {

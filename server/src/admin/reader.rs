@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
@@ -11,6 +12,7 @@ use engine::record::{BatchError, BatchView, CompressionError, Scratch, Timestamp
 
 use super::client::{AdminClient, Target};
 use super::clock::{Backoff, now, sleep};
+use super::decoding::{RecordDecoder, Undecoded, decode_and_filter};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
 use super::offsets::{OffsetSpec, Position};
@@ -41,6 +43,15 @@ pub(crate) struct ReadOptions {
     /// Whether to omit the records of aborted and open transactions.
     pub is_read_committed: bool,
     pub filter: RecordFilter,
+    /// If set, the filter applies to the decoded forms of the records.
+    pub decoder: Option<Arc<dyn RecordDecoder>>,
+}
+
+impl ReadOptions {
+    /// Takes the decoder out unless the filter needs it, so that the caller can decode only the records that it keeps.
+    pub(crate) fn defer_decoding(&mut self) -> Option<Arc<dyn RecordDecoder>> {
+        self.decoder.take_if(|_| !self.filter.reads_content())
+    }
 }
 
 /// The result of one poll.
@@ -52,6 +63,7 @@ pub(crate) struct Polled {
     pub deleted: Vec<(TopicPartition, Range<i64>)>,
     /// The size of the fetched batches.
     pub fetched_bytes: usize,
+    pub undecoded: Undecoded,
 }
 
 /// Reads partitions from their leaders, and follows leader changes.
@@ -245,7 +257,7 @@ impl<'a> RecordReader<'a> {
     ///
     /// The returned records occupy at most `max_bytes` plus one record. The fetched batches occupy about a quarter of
     /// that, but at least one batch per leader. A partition fails the poll once it has been unavailable for the
-    /// client's timeout.
+    /// client's timeout. Decoded forms may occupy about `max_bytes` more.
     pub(crate) fn poll(&mut self, max_bytes: usize) -> AdminResult<Polled> {
         self.follow_new_partitions();
         let leaders: BTreeSet<_> = self.topic.partitions.iter().map(|it| it.leader).collect();
@@ -256,6 +268,7 @@ impl<'a> RecordReader<'a> {
         let (mut polled, mut failures, admin) = (Polled::default(), Vec::new(), self.admin);
         let reserve = |bytes| admin.reserve(bytes);
         let mut decoder = BatchDecoder::new(&self.options.filter, max_bytes.max(1), &reserve);
+        decoder.record_decoder = self.options.decoder.as_deref();
         (self.polls, self.is_idle) = (self.polls + 1, true);
         for (key, result) in fetched {
             match result {
@@ -273,6 +286,9 @@ impl<'a> RecordReader<'a> {
             }
         }
         polled.records = decoder.records;
+        if decoder.has_framed_records {
+            self.decode_records(&mut polled, max_bytes)?;
+        }
         self.recover(failures, &mut polled)?;
         // A reader whose first offset was beyond the end of a partition has begun at that end.
         if let (Position::Offset(first), Some(_)) = (self.options.from, self.next_partition_check) {
@@ -284,6 +300,21 @@ impl<'a> RecordReader<'a> {
         }
         self.remaining.retain(|_, range| !range.is_empty());
         Ok(polled)
+    }
+
+    /// Decodes and filters the polled records. Those beyond the limits of decoding are left for the next poll.
+    fn decode_records(&mut self, polled: &mut Polled, max_bytes: usize) -> AdminResult<()> {
+        let Some(decoder) = self.options.decoder.as_deref() else { return Ok(()) };
+        let reserve = |bytes| self.admin.reserve(bytes);
+        let records = std::mem::take(&mut polled.records);
+        let filtered = decode_and_filter(decoder, &self.options.filter, records, max_bytes, &reserve)?;
+        for (partition, offset) in filtered.rest.iter().filter_map(|record| record.partition.zip(record.offset)) {
+            let range = self.remaining.get_mut(&TopicPartition::new(&self.topic.name, partition));
+            range.into_iter().for_each(|range| range.start = range.start.min(offset));
+        }
+        polled.records = filtered.matching;
+        polled.undecoded = filtered.undecoded;
+        Ok(())
     }
 
     fn fetch(
@@ -358,6 +389,9 @@ fn corrupt(reason: impl ToString) -> AdminError {
 /// Collects the matching records of one poll.
 struct BatchDecoder<'a> {
     filter: &'a RecordFilter,
+    /// If set, the records that name a schema are also collected if only their decoded form can match.
+    record_decoder: Option<&'a dyn RecordDecoder>,
+    has_framed_records: bool,
     /// The bytes that may still be collected.
     budget: usize,
     reserve: &'a dyn Fn(usize) -> AdminResult<()>,
@@ -368,7 +402,15 @@ struct BatchDecoder<'a> {
 
 impl<'a> BatchDecoder<'a> {
     fn new(filter: &'a RecordFilter, budget: usize, reserve: &'a dyn Fn(usize) -> AdminResult<()>) -> BatchDecoder<'a> {
-        BatchDecoder { filter, budget, reserve, plain_limit: 0, records: Vec::new() }
+        BatchDecoder {
+            filter,
+            record_decoder: None,
+            has_framed_records: false,
+            budget,
+            reserve,
+            plain_limit: 0,
+            records: Vec::new(),
+        }
     }
 
     /// Collects the records of `fetched` within `range` until the budget is spent, and advances `range`.
@@ -411,7 +453,9 @@ impl<'a> BatchDecoder<'a> {
                     if self.budget == 0 {
                         return Ok(());
                     }
-                    if self.filter.matches(&record) {
+                    let is_framed = self.record_decoder.is_some_and(|decoder| decoder.is_framed(&record));
+                    if is_framed && self.filter.matches_headers(&record) || self.filter.matches(&record) {
+                        self.has_framed_records |= is_framed;
                         let bytes = owned_bytes(&record);
                         (self.reserve)(bytes)?;
                         self.budget = self.budget.saturating_sub(bytes);
@@ -455,6 +499,7 @@ fn to_owned(batch: &BatchView<'_>, record: &engine::record::Record<'_>, partitio
             .headers()
             .map(|(key, value)| Header { key: key.into(), value: value.map(Data::from) })
             .collect(),
+        ..Record::default()
     }
 }
 

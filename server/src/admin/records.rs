@@ -94,6 +94,39 @@ pub(crate) struct Header {
     pub value: Option<Data>,
 }
 
+/// The JSON form of a key or a value that names a schema, or the reason why it has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Decoded {
+    /// Absent only if the record has a GUID whose id is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schema_id: Option<i32>,
+    /// Present if the record names its schema by a GUID in a header.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schema_guid: Option<String>,
+    /// `AVRO`, `PROTOBUF` or `JSON`. Absent if the schema was not found.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub format: Option<schemas::Format>,
+    /// True if the schema is that of the node's `--schema-registry-url`, and not of the built-in registry.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_external: bool,
+    /// Compact JSON text. It is a string, so that JavaScript does not round 64-bit numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub json: Option<String>,
+    /// The reason why `json` is absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl Decoded {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let texts = [&self.schema_guid, &self.json, &self.error].into_iter().flatten();
+        size_of::<Decoded>() + texts.map(String::len).sum::<usize>()
+    }
+}
+
 /// A record. One that was read has a partition, an offset and a timestamp.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["value"])))]
@@ -112,9 +145,34 @@ pub(crate) struct Record {
     pub value: Option<Data>,
     #[serde(default)]
     pub headers: Vec<Header>,
+    /// Present if the key names a schema. It is ignored in a new record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_decoded: Option<Box<Decoded>>,
+    /// Present if the value names a schema. It is ignored in a new record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value_decoded: Option<Box<Decoded>>,
+}
+
+fn readable<'r>(data: &'r Option<Data>, decoded: &'r Option<Box<Decoded>>) -> Option<&'r [u8]> {
+    decoded.as_ref().and_then(|it| it.json.as_ref()).map(String::as_bytes).or(bytes_of(data))
 }
 
 impl Record {
+    /// Returns the JSON form of the key if it has been decoded, and otherwise its bytes.
+    pub(crate) fn readable_key(&self) -> Option<&[u8]> {
+        readable(&self.key, &self.key_decoded)
+    }
+
+    /// Returns the JSON form of the value if it has been decoded, and otherwise its bytes.
+    pub(crate) fn readable_value(&self) -> Option<&[u8]> {
+        readable(&self.value, &self.value_decoded)
+    }
+
+    /// Returns the memory of the decoded forms.
+    pub(crate) fn decoded_bytes(&self) -> usize {
+        self.key_decoded.iter().chain(&self.value_decoded).map(|it| it.memory_bytes()).sum()
+    }
+
     fn fields(&self) -> impl Iterator<Item = &[u8]> {
         let headers = self.headers.iter().flat_map(|header| [Some(&header.key.0[..]), bytes_of(&header.value)]);
         [bytes_of(&self.key), bytes_of(&self.value)].into_iter().chain(headers).flatten()
@@ -122,7 +180,8 @@ impl Record {
 
     /// Returns the memory that the record occupies. This is more than its size in an uncompressed batch.
     pub(crate) fn memory_bytes(&self) -> usize {
-        size_of::<Record>() + self.headers.len() * size_of::<Header>() + self.fields().map(<[u8]>::len).sum::<usize>()
+        let field_bytes: usize = self.fields().map(<[u8]>::len).sum();
+        size_of::<Record>() + self.headers.len() * size_of::<Header>() + field_bytes + self.decoded_bytes()
     }
 }
 
@@ -173,8 +232,8 @@ impl From<&str> for HeaderCondition {
 }
 
 impl FieldCondition {
-    fn holds(&self, record: &engine::record::Record<'_>) -> bool {
-        let found = record.value.and_then(|value| self.path.text_in(value));
+    fn holds(&self, value: Option<&[u8]>) -> bool {
+        let found = value.and_then(|value| self.path.text_in(value));
         found.is_some_and(|found| self.text.as_ref().is_none_or(|text| *text == found))
     }
 }
@@ -203,15 +262,46 @@ impl RecordFilter {
         self.key.is_none() && self.pattern.is_none() && self.fields.is_empty() && self.headers.is_empty()
     }
 
+    /// Returns true if decoding a record can change whether it matches.
+    pub(crate) fn reads_content(&self) -> bool {
+        self.key.is_some() || self.pattern.is_some() && self.scope != SearchScope::Header || !self.fields.is_empty()
+    }
+
     pub(crate) fn matches(&self, record: &engine::record::Record<'_>) -> bool {
-        let covers = |scope| self.scope == scope || self.scope == SearchScope::All;
-        let headers = record.headers().take_while(|_| covers(SearchScope::Header));
-        let fields =
-            [record.key.filter(|_| covers(SearchScope::Key)), record.value.filter(|_| covers(SearchScope::Value))];
-        let mut fields = fields.into_iter().chain(headers.flat_map(|(name, value)| [Some(name), value])).flatten();
         self.key.as_deref().is_none_or(|key| record.key == Some(key))
-            && self.pattern.as_ref().is_none_or(|pattern| fields.any(|field| pattern.is_match(field)))
-            && self.headers.iter().all(|condition| condition.holds(record))
-            && self.fields.iter().all(|condition| condition.holds(record))
+            && self.matches_headers(record)
+            && self.matches_content(record.key, record.value, record.headers())
+    }
+
+    /// Checks only the conditions in `headers`.
+    pub(crate) fn matches_headers(&self, record: &engine::record::Record<'_>) -> bool {
+        self.headers.iter().all(|condition| condition.holds(record))
+    }
+
+    /// Checks all conditions but those in `headers`, on the decoded forms where they exist. A decoded key that is a
+    /// string also matches without its quotes.
+    pub(crate) fn matches_decoded(&self, record: &Record) -> bool {
+        let has_key = |key: &[u8]| {
+            let json = record.key_decoded.as_ref().and_then(|it| it.json.as_deref());
+            let text = json.and_then(|json| serde_json::from_str::<String>(json).ok());
+            [bytes_of(&record.key), json.map(str::as_bytes), text.as_deref().map(str::as_bytes)].contains(&Some(key))
+        };
+        let headers = record.headers.iter().map(|header| (&header.key.0[..], bytes_of(&header.value)));
+        self.key.as_deref().is_none_or(has_key)
+            && self.matches_content(record.readable_key(), record.readable_value(), headers)
+    }
+
+    fn matches_content<'r>(
+        &self,
+        key: Option<&'r [u8]>,
+        value: Option<&'r [u8]>,
+        headers: impl Iterator<Item = (&'r [u8], Option<&'r [u8]>)>,
+    ) -> bool {
+        let covers = |scope| self.scope == scope || self.scope == SearchScope::All;
+        let headers = headers.take_while(|_| covers(SearchScope::Header));
+        let fields = [key.filter(|_| covers(SearchScope::Key)), value.filter(|_| covers(SearchScope::Value))];
+        let mut fields = fields.into_iter().chain(headers.flat_map(|(name, value)| [Some(name), value])).flatten();
+        self.pattern.as_ref().is_none_or(|pattern| fields.any(|field| pattern.is_match(field)))
+            && self.fields.iter().all(|condition| condition.holds(value))
     }
 }

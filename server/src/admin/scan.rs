@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::AdminClient;
 use super::clock::{now, sleep};
+use super::decoding::{RecordDecoder, Undecoded, decode_page};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::offsets::Position;
 use super::reader::{Polled, ReadOptions, RecordReader};
@@ -161,13 +162,14 @@ struct Pacer {
     /// `None` unless the scan is a search.
     bytes_per_s: Option<f64>,
     fetched_bytes: usize,
+    undecoded: Undecoded,
     warnings: Vec<String>,
 }
 
 impl Pacer {
     fn new(options: &ReadOptions, limits: PageLimits) -> Pacer {
         let bytes_per_s = Some(limits.search_bytes_per_s).filter(|_| !options.filter.is_empty());
-        Pacer { started: now(), bytes_per_s, fetched_bytes: 0, warnings: Vec::new() }
+        Pacer { started: now(), bytes_per_s, fetched_bytes: 0, undecoded: Undecoded::default(), warnings: Vec::new() }
     }
 
     /// Notes the records that an open transaction hides from `reader`.
@@ -182,12 +184,18 @@ impl Pacer {
         self.warnings.extend(polled.deleted.iter().map(|(key, range)| {
             format!("The offsets {} to {} of {key} were deleted before they were read.", range.start, range.end - 1)
         }));
+        self.undecoded.add(&polled.undecoded);
         self.fetched_bytes += polled.fetched_bytes;
         if let Some(bytes_per_s) = self.bytes_per_s {
             let due = self.started + Duration::from_secs_f64(self.fetched_bytes as f64 / bytes_per_s);
             sleep(due.saturating_duration_since(now()));
         }
         now() < self.started + PAGE_TIME
+    }
+
+    fn into_warnings(mut self) -> Vec<String> {
+        self.warnings.extend(self.undecoded.warning());
+        self.warnings
     }
 }
 
@@ -206,6 +214,7 @@ impl AdminClient {
         limits: PageLimits,
     ) -> AdminResult<ScanPage> {
         let mut pacer = Pacer::new(&options, limits);
+        let decoder = options.defer_decoding();
         let (mut reader, next_partition) = match cursor {
             Some(cursor) if !cursor.ranges.is_empty() => (cursor.resume(self, topic, options)?, cursor.next_partition),
             _ => {
@@ -236,15 +245,21 @@ impl AdminClient {
                 break;
             }
         }
+        let mut records = merge.selection.records.into_values().collect();
+        for displaced in self.decode_page(decoder.as_deref(), &mut records)?.iter().rev() {
+            let (_, partition, offset) = position_of(displaced);
+            merge.stops.insert(partition, offset);
+            reader.stop(partition);
+        }
         let mut cursor = ScanCursor { next_partition, ..ScanCursor::of(&reader) };
         cursor.ranges.extend(merge.stops.iter().map(|(partition, start)| (*partition, *start, before[partition].end)));
         let remaining = offsets_in(cursor.ranges.iter().map(|(_, start, end)| *start..*end));
         Ok(ScanPage {
-            records: merge.selection.records.into_values().collect(),
+            records,
             cursor: Some(cursor).filter(|it| !it.ranges.is_empty() || it.next_partition.is_some()),
             scanned: offsets_in(before.into_values()).saturating_sub(remaining),
             remaining,
-            warnings: pacer.warnings,
+            warnings: pacer.into_warnings(),
         })
     }
 
@@ -253,9 +268,10 @@ impl AdminClient {
     pub(crate) fn newest_records(
         &self,
         topic: &str,
-        options: ReadOptions,
+        mut options: ReadOptions,
         limits: PageLimits,
     ) -> AdminResult<ScanPage> {
+        let decoder = options.defer_decoding();
         let (mut pacer, topic) = (Pacer::new(&options, limits), self.topic(topic)?);
         let partitions = if options.partitions.is_empty() { topic.partitions.len() } else { options.partitions.len() };
         let from = Position::BeforeEnd(
@@ -278,14 +294,26 @@ impl AdminClient {
                 break;
             }
         }
-        let (remaining, mut warnings) = (offsets(&reader), pacer.warnings);
+        let remaining = offsets(&reader);
+        let mut warnings = pacer.into_warnings();
         if remaining > 0 {
             warnings.push(
                 "Not all partitions were read in time, so newer records may exist. Select a partition.".to_owned(),
             );
         }
-        let records = selection.records.into_values().collect();
+        let mut records = selection.records.into_values().collect();
+        self.decode_page(decoder.as_deref(), &mut records)?;
         Ok(ScanPage { records, cursor: None, scanned: before - remaining, remaining, warnings })
+    }
+
+    /// Decodes the records of a page. Removes and returns the last ones if they no longer fit.
+    pub(crate) fn decode_page(
+        &self,
+        decoder: Option<&dyn RecordDecoder>,
+        records: &mut Vec<Record>,
+    ) -> AdminResult<Vec<Record>> {
+        decoder
+            .map_or(Ok(Vec::new()), |decoder| decode_page(decoder, records, PAGE_BYTES, &|bytes| self.reserve(bytes)))
     }
 }
 

@@ -32,16 +32,21 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl ClientArgs {
-    /// Creates the admin client, which connects with its first request. If the command line does not show the cluster
-    /// because a context selects it, the context is named on a terminal.
+    /// Creates the admin client, which connects with its first request.
     pub(super) fn connect(&self) -> Result<AdminClient, String> {
+        Ok(self.connect_to(self.target()?))
+    }
+
+    /// Returns the selected cluster. If the command line does not show the cluster because a context selects it, the
+    /// context is named on a terminal.
+    pub(super) fn target(&self) -> Result<Target, String> {
         let target = self.cluster.resolve()?;
         if let Some(name) =
             target.context.as_ref().filter(|_| self.cluster.context.is_none() && io::stderr().is_terminal())
         {
             output::note(&format!("Using context {name} ({}).", output::list(&target.bootstrap)));
         }
-        Ok(self.connect_to(target))
+        Ok(target)
     }
 
     /// Like [`ClientArgs::connect`], without any output.

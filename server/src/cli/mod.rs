@@ -13,6 +13,7 @@ mod context;
 pub mod elect;
 pub mod explain;
 pub mod features;
+mod framed;
 pub mod generate;
 pub mod group;
 pub mod host;
@@ -28,6 +29,7 @@ mod output;
 mod quota;
 mod records;
 pub mod remote;
+mod schema;
 mod status;
 mod template;
 pub mod top;
@@ -61,7 +63,7 @@ Usage: corelog [serve] [FLAGS]   run a broker, by default on 127.0.0.1:9092
        corelog COMMAND ...       use a cluster, chosen with -b HOST:PORT
 
 Commands:
-  Data         topic, group, txn, apply
+  Data         topic, group, schema, txn, apply
   Diagnosis    explain, top, client, bundle, log
   Cluster      cluster, node, mirror, remote, metadata
   Security     cert, user, acl, quota
@@ -145,6 +147,8 @@ pub enum Command {
     Topic(Family<topic::TopicCommand>),
     /// Show the lag of consumer groups, and change their offsets
     Group(Family<group::GroupCommand>),
+    /// Register, check and import Avro, Protobuf and JSON schemas
+    Schema(schema::SchemaArgs),
     /// Create and change topics to match a file. Shows the differences first, and never deletes a topic
     Apply(apply::ApplyArgs),
     /// Manage access control lists (ACLs)
@@ -249,6 +253,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Tune(args) => host::tune(*args),
         Command::Log(command) => Ok(log::run(command)?),
         Command::Topic(family) => topic::run(family),
+        Command::Schema(args) => schema::run(args),
         Command::Apply(args) => apply::run(args),
         Command::Acl(family) => acl::run(family),
         Command::User(family) => user::run(family),

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use super::output;
 use crate::admin::AdminError;
+use crate::registry::client::RegistryError;
 
 const FAILED: u8 = 1;
 /// The exit status for wrong arguments, which clap also uses.
@@ -23,7 +24,7 @@ pub(super) fn health(is_healthy: bool) -> Outcome {
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::from(UNHEALTHY) })
 }
 
-/// A failed command. Strings and admin errors convert to it, with the exit status 1.
+/// A failed command. Strings and the errors of clients convert to it, with the exit status 1.
 #[derive(Debug)]
 pub(super) struct Failure {
     message: String,
@@ -68,6 +69,12 @@ impl From<&str> for Failure {
 
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Failure {
+        error.message.into()
+    }
+}
+
+impl From<RegistryError> for Failure {
+    fn from(error: RegistryError) -> Failure {
         error.message.into()
     }
 }

@@ -5,7 +5,7 @@
 //! change and reports its exit status.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -35,6 +35,11 @@ pub(super) fn print(text: &str) {
     if !text.is_empty() {
         write_line(&escape_lines(text));
     }
+}
+
+/// Prints a document on stdout: unchanged to a pipe or a file, and escaped to a terminal.
+pub(super) fn print_data(text: &str) {
+    if io::stdout().is_terminal() { print(&text.replace("\r\n", "\n").replace('\t', "    ")) } else { write_line(text) }
 }
 
 /// Prints one JSON document on one line of stdout.

@@ -11,8 +11,9 @@ use regex_automata::util::syntax;
 use serde_json::json;
 
 use super::args::ClientArgs;
+use super::framed::{DecodeArgs, EncodeArgs};
 use super::interrupt::Interrupt;
-use super::outcome::{Failure, Outcome, SUCCESS, health};
+use super::outcome::{Failure, Outcome, SUCCESS, health, with_period};
 use super::output::{self, count, note};
 use super::template::{Part, Template};
 use crate::admin::clock::now;
@@ -29,6 +30,10 @@ const INPUT_BYTES: usize = 4 << 20;
 const MAX_LINE_BYTES: u64 = 256 << 20;
 /// The memory for the records of one poll.
 const POLL_BYTES: usize = 32 << 20;
+/// The same with `--decode`, which takes much longer for each record.
+const DECODING_POLL_BYTES: usize = 2 << 20;
+/// The most records whose reason for not being decoded is printed.
+const MAX_DECODING_NOTES: usize = 10;
 /// The output that is collected for one write.
 const WRITE_BYTES: usize = 64 << 10;
 /// The same for a member of a group, which must not block. With its last record, such a write usually fits `PIPE_BUF`.
@@ -73,6 +78,8 @@ pub struct ProduceArgs {
     /// Check the input, but write nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    schemas: EncodeArgs,
 }
 
 fn codec(name: String) -> Codec {
@@ -142,6 +149,8 @@ pub struct ConsumeArgs {
     /// Also print the records of open and aborted transactions
     #[arg(long)]
     uncommitted: bool,
+    #[command(flatten)]
+    schemas: DecodeArgs,
 }
 
 fn pattern(text: &str, ignores_case: bool) -> Result<Regex, String> {
@@ -157,6 +166,11 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
     if let Some(index) = args.partition {
         writer.topic().partition(index)?;
     }
+    let encoder = args.schemas.encoder(client, &admin)?;
+    let parse = |line: &[u8], writer: &RecordWriter<'_>| match &encoder {
+        Some(encoder) => encoder.encode(args.parse(line, writer)?),
+        None => args.parse(line, writer),
+    };
     if io::stdin().is_terminal() {
         note("Type one record per line, and Ctrl-D to finish.");
     }
@@ -165,7 +179,7 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
     let mut lines = 0_u64;
     loop {
         let mut records = Vec::new();
-        let has_more = read_records(&mut input, &mut records, |line| args.parse(line, &writer));
+        let has_more = read_records(&mut input, &mut records, |line| parse(line, &writer));
         lines += records.len() as u64;
         if !args.dry_run {
             writer.write(&records).map_err(|error| {
@@ -253,6 +267,9 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     if client.json && args.template.is_some() {
         return Err(Failure::usage("Pass either --json or --template"));
     }
+    let admin = client.connect()?;
+    let decoder = args.schemas.decoder(client, &admin)?;
+    let poll_bytes = if decoder.is_some() { DECODING_POLL_BYTES } else { POLL_BYTES };
     let options = ReadOptions {
         partitions: args.partitions,
         from: args.from,
@@ -265,8 +282,8 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
             fields: args.fields,
             headers: args.headers,
         },
+        decoder,
     };
-    let admin = client.connect()?;
     let is_json = client.json || args.format == Format::Json;
     let mut printer = Printer {
         topic: &args.topic,
@@ -274,6 +291,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         is_terminal: io::stdout().is_terminal(),
         left: args.max_records.unwrap_or(usize::MAX),
         is_complete: true,
+        decoding_notes: 0,
         out: Vec::new(),
     };
     if let Some(group) = &args.group {
@@ -281,7 +299,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         let mut member = GroupReader::new(&admin, group, &args.topic, options)?;
         while printer.left > 0 && !interrupt.is_requested() {
             // After a closed pipe, it is unknown which records have arrived, so none of them is committed.
-            let Some(rest) = printer.print_all(member.poll(POLL_BYTES)?, Some(interrupt))? else { return SUCCESS };
+            let Some(rest) = printer.print_all(member.poll(poll_bytes)?, Some(interrupt))? else { return SUCCESS };
             member.commit(rest)?;
             if member.take_was_fenced() {
                 note(&format!("corelog: group {group} removed this member, which joins again. Records may repeat."));
@@ -291,7 +309,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     }
     let mut reader = RecordReader::new(&admin, &args.topic, options)?;
     while printer.left > 0 && !reader.is_finished() {
-        if printer.print_all(reader.poll(POLL_BYTES)?, None)?.is_none() {
+        if printer.print_all(reader.poll(poll_bytes)?, None)?.is_none() {
             return SUCCESS;
         }
     }
@@ -316,6 +334,8 @@ struct Printer<'t> {
     left: usize,
     /// False once offsets were deleted before they could be read.
     is_complete: bool,
+    /// The number of times that something could not be decoded.
+    decoding_notes: usize,
     /// The output for the next write.
     out: Vec<u8>,
 }
@@ -325,7 +345,8 @@ impl Printer<'_> {
     ///
     /// A `member` of a group stops after [`MEMBER_PRINT_TIME`], however slowly the output is read.
     fn print_all(&mut self, polled: Polled, member: Option<Interrupt>) -> Result<Option<Vec<Record>>, Failure> {
-        let Polled { mut records, deleted, .. } = polled;
+        let Polled { mut records, deleted, undecoded, .. } = polled;
+        undecoded.warning().iter().for_each(|warning| self.note_undecoded(warning));
         self.is_complete &= deleted.is_empty();
         for (partition, offsets) in deleted {
             let (first, last) = (offsets.start, offsets.end - 1);
@@ -334,12 +355,33 @@ impl Printer<'_> {
         match self.write(&records[..self.left.min(records.len())], member) {
             Ok(printed) => {
                 self.left -= printed;
-                records.drain(..printed);
+                records.drain(..printed).for_each(|record| self.note_reasons(&record));
                 Ok(Some(records))
             }
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(None),
             Err(error) => Err(format!("Cannot write the records: {error}").into()),
         }
+    }
+
+    /// Explains why a key or a value is printed as bytes. The JSON output has the reason itself.
+    fn note_reasons(&mut self, record: &Record) {
+        for (name, decoded) in [("key", &record.key_decoded), ("value", &record.value_decoded)] {
+            if let Some(reason) = decoded.as_ref().and_then(|it| it.error.as_ref()).filter(|_| self.template.is_some())
+            {
+                let partition = record.partition.unwrap_or_default();
+                let place = format!("offset {} of {}-{partition}", record.offset.unwrap_or_default(), self.topic);
+                self.note_undecoded(&format!("the {name} at {place} cannot be decoded: {reason}"));
+            }
+        }
+    }
+
+    fn note_undecoded(&mut self, text: &str) {
+        match self.decoding_notes {
+            0..MAX_DECODING_NOTES => note(&format!("corelog: {}", with_period(text))),
+            MAX_DECODING_NOTES => note("corelog: more records cannot be decoded; --json shows each reason."),
+            _ => {}
+        }
+        self.decoding_notes += 1;
     }
 
     /// Returns the number of `records` that have been written.
@@ -385,8 +427,15 @@ mod tests {
 
     fn printed(template: &str, record: &Record) -> String {
         let template = Some(template.parse().unwrap());
-        let mut printer =
-            Printer { topic: "t", template, is_terminal: true, left: 1, is_complete: true, out: Vec::new() };
+        let mut printer = Printer {
+            topic: "t",
+            template,
+            is_terminal: true,
+            left: 1,
+            is_complete: true,
+            decoding_notes: 0,
+            out: Vec::new(),
+        };
         printer.print(record).unwrap();
         String::from_utf8(printer.out).unwrap()
     }

@@ -61,8 +61,8 @@ impl Field {
     /// Returns the field's bytes, which are empty if the record does not have it.
     pub(super) fn of<'r>(&self, topic: &'r str, record: &'r Record) -> Cow<'r, [u8]> {
         let text = |text: Option<String>| Cow::Owned(text.unwrap_or_default().into_bytes());
-        let data = |data, path: &Option<JsonPath>| {
-            let bytes = bytes_of(data).unwrap_or_default();
+        let data = |data: Option<&'r [u8]>, path: &Option<JsonPath>| {
+            let bytes = data.unwrap_or_default();
             path.as_ref().map_or(Cow::Borrowed(bytes), |path| text(path.text_in(bytes)))
         };
         match self {
@@ -71,8 +71,8 @@ impl Field {
             Field::Offset => text(record.offset.map(|it| it.to_string())),
             Field::Timestamp => text(record.timestamp.map(|it| it.to_string())),
             Field::Time => text(record.timestamp.map(output::timestamp)),
-            Field::Key(path) => data(&record.key, path),
-            Field::Value(path) => data(&record.value, path),
+            Field::Key(path) => data(record.readable_key(), path),
+            Field::Value(path) => data(record.readable_value(), path),
             Field::Header(name) => {
                 let header = record.headers.iter().rfind(|header| header.key.0 == name.as_bytes());
                 header.and_then(|header| bytes_of(&header.value)).unwrap_or_default().into()

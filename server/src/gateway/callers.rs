@@ -34,16 +34,18 @@ pub(crate) enum Workload {
     Stream,
     /// Has a large body. The request needs this permit before the body is read, in addition to that of its endpoint.
     Upload,
+    /// Goes to the schema registry, and may wait for its parsers or its topic.
+    Schemas,
 }
 
 impl Workload {
-    const ALL: [Workload; 5] =
-        [Workload::Ordinary, Workload::Scan, Workload::Explain, Workload::Stream, Workload::Upload];
+    const ALL: [Workload; 6] =
+        [Workload::Ordinary, Workload::Scan, Workload::Explain, Workload::Stream, Workload::Upload, Workload::Schemas];
 
     /// Returns the most concurrent requests of all callers.
     fn limit(self) -> usize {
         match self {
-            Workload::Ordinary => 16,
+            Workload::Ordinary | Workload::Schemas => 16,
             Workload::Scan | Workload::Explain | Workload::Upload => 4,
             Workload::Stream => 48,
         }

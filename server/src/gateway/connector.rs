@@ -181,7 +181,7 @@ impl Drop for OpenConnection {
 }
 
 /// The [`Connector`] of one caller.
-pub(super) struct CallerConnector {
+pub(crate) struct CallerConnector {
     pub node: Arc<LocalNode>,
     pub caller: Caller,
 }

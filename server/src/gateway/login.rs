@@ -234,6 +234,12 @@ impl Logins {
             && grant.user.as_ref().zip(grant.credential.as_ref()).is_none_or(has_credential)
     }
 
+    /// Returns true if the address of `peer` may have no connections at all.
+    pub(crate) fn is_banned(&self, peer: &HttpPeer) -> bool {
+        let config = &self.node.config;
+        config.shared.image().broker_values(&config.node.settings).max_connections_from(peer.address.ip()) <= 0
+    }
+
     /// Returns the caller that the brokers are to see.
     pub(crate) fn caller(&self, grant: &Grant, peer: &HttpPeer) -> Caller {
         let listener = self.listeners()[grant.listener].config.name().to_owned();

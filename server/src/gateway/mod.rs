@@ -12,3 +12,4 @@ pub(crate) mod connector;
 mod failures;
 pub(crate) mod login;
 pub(crate) mod sessions;
+pub(crate) mod verified;

@@ -1,8 +1,8 @@
-//! The HTTP port: the web console, the admin API, `/metrics` and the probes.
+//! The HTTP port: the web console, the admin API, the schema registry, `/metrics` and the probes.
 //!
 //! [`server`] accepts connections on the tokio runtime, and routes their requests. `monitoring` serves the metrics and
-//! the probes, `assets` the files of the console, and `api` everything under `/api/`. `origin` rejects the requests that
-//! another web site has caused.
+//! the probes, `assets` the files of the console, `api` everything under `/api/`, and `registry` everything under
+//! `/registry`. `origin` rejects the requests that another web site has caused.
 //!
 //! Invariants: this module never touches the io_uring instances or files of the data path, and a core never waits for it.
 //! Its buffers count against [`corelog_broker::http_memory`].
@@ -13,4 +13,5 @@ mod body;
 mod monitoring;
 mod origin;
 mod problem;
+mod registry;
 pub mod server;

@@ -39,6 +39,14 @@ impl Problem {
         Problem { r#type, title, status: status.as_u16(), detail, kafka_error: None, may_have_changed: false }
     }
 
+    pub(super) fn status(&self) -> u16 {
+        self.status
+    }
+
+    pub(super) fn into_detail(self) -> String {
+        self.detail
+    }
+
     pub(crate) fn invalid(detail: impl Into<String>) -> Problem {
         AdminError::invalid(detail).into()
     }

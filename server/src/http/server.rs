@@ -46,8 +46,11 @@ use super::body::{CONTENT_TYPE_EVENTS, header_text};
 use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
+use super::registry::{self, Port, RegistryApi};
 use crate::config::{ConsoleConfig, ConsoleMode, HttpAddress, Settings};
+use crate::gateway::connector::LocalNode;
 use crate::gateway::login::HttpPeer;
+use crate::registry::Registry;
 use crate::runtime;
 
 /// The time for the TLS handshake, and for the head of a request including the idle time before it.
@@ -86,8 +89,8 @@ pub struct HttpPort {
     pub console_url: Option<String>,
 }
 
-/// Binds the HTTP port, if there is one, and starts to serve it. `cores` reaches the cores once they have started.
-/// Returns the bound port, if there is one.
+/// Creates the schema registry of a broker. Binds the HTTP port and the port of the registry, if there are any, and
+/// starts to serve them. `cores` reaches the cores once they have started. Returns the HTTP port, if there is one.
 ///
 /// # Errors
 /// If an explicitly configured address cannot be bound, or the runtime cannot be started. If the default address is
@@ -97,14 +100,30 @@ pub fn start(
     config: &Arc<BrokerConfig>,
     cores: ExternalSender<Message>,
 ) -> Result<Option<HttpPort>, String> {
-    let Some(listener) = listen(settings.http)? else { return Ok(None) };
+    let node = Arc::new(LocalNode::new(config.clone(), cores));
+    let weak = Arc::downgrade(&node);
+    config.shared.http_memory.on_growth(move || weak.upgrade().into_iter().for_each(|it| it.signal_shards()));
+    let registry = config.node.is_broker().then(|| Registry::new(node.clone()));
+    let listener = listen(settings.http)?;
+    let registry_listener =
+        settings.schema_registry.filter(|_| registry.is_some()).map(listen_for_registry).transpose()?;
+    if listener.is_none() && registry_listener.is_none() {
+        return Ok(None);
+    }
     let failed = |error: io::Error| format!("Cannot start the HTTP server: {error}.");
-    let (runtime, bound) = (runtime::handle().map_err(failed)?, listener.local_addr().map_err(failed)?);
+    let runtime = runtime::handle().map_err(failed)?;
     let _in_runtime = runtime.enter();
-    let listener = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)).map_err(failed)?;
-    let router = router(config, &settings.console, cores);
-    let server =
-        Server { config: config.clone(), bound: bound.ip().to_canonical(), router, connections: Mutex::default() };
+    let apis = registry.map(|registry| (Api::start(node, settings.console.clone(), registry.clone()), registry));
+    if let Some((listener, (api, registry))) = registry_listener.zip(apis.clone()) {
+        let service = Arc::new(RegistryApi { api, registry, port: Port::Own });
+        let router = Router::new().fallback(move |request: Request| service.clone().respond(request));
+        let (server, listener, bound) = Server::new(config, listener, router).map_err(failed)?;
+        tracing::info!("schema registry on {}", server.console_url(bound));
+        runtime.spawn(Arc::new(server).accept(listener));
+    }
+    let Some(listener) = listener else { return Ok(None) };
+    let (server, listener, bound) =
+        Server::new(config, listener, router(config, &settings.console, apis)).map_err(failed)?;
     let scheme = if server.required_tls().is_some() { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{bound}/metrics");
     let url = (settings.console.mode != ConsoleMode::Off && config.node.is_broker()).then(|| server.console_url(bound));
@@ -145,7 +164,18 @@ fn listen(wanted: Option<HttpAddress>) -> Result<Option<std::net::TcpListener>, 
     }
 }
 
-fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, cores: ExternalSender<Message>) -> Router {
+fn listen_for_registry(address: SocketAddr) -> Result<std::net::TcpListener, String> {
+    #[expect(clippy::disallowed_methods, reason = "the HTTP server has no Io")]
+    let listener = std::net::TcpListener::bind(address);
+    listener.map_err(|error| {
+        format!(
+            "Cannot serve the schema registry on {address}: {error}. Choose another address with --schema-registry."
+        )
+    })
+}
+
+/// Returns the routes of the HTTP port. `apis` is `None` on a dedicated controller.
+fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, apis: Option<(Arc<Api>, Arc<Registry>)>) -> Router {
     let monitoring = Arc::new(Monitoring::new(config.clone(), console.clone()));
     let router = Router::new().fallback(move |request: Request| {
         let (monitoring, (head, _)) = (monitoring.clone(), request.into_parts());
@@ -154,15 +184,25 @@ fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, cores: ExternalSe
             monitoring.respond(head, &peer).await
         }
     });
-    let disabled = match console.mode {
-        ConsoleMode::Off => Some("This node was started with --console off."),
-        _ if !config.node.is_broker() => Some("A dedicated controller has no console. Open that of any broker."),
-        _ => None,
-    };
-    if let Some(detail) = disabled {
+    let registry_paths = ["", "/", "/{*rest}"].map(|rest| format!("{}{rest}", registry::PREFIX));
+    let Some((api, registry)) = apis.filter(|_| console.mode != ConsoleMode::Off) else {
+        let detail = match console.mode {
+            ConsoleMode::Off => "This node was started with --console off.",
+            _ => "A dedicated controller has no console. Open that of any broker.",
+        };
         let respond = any(move || async move { Problem::new(StatusCode::NOT_FOUND, "Console disabled", detail) });
+        // For a client of the registry, 404 would mean that a schema does not exist.
+        let refuse = any(move || async move {
+            let detail = format!("{detail} --schema-registry gives a broker's schema registry a port of its own.");
+            let body = serde_json::json!({ "error_code": 40301, "message": detail }).to_string();
+            (StatusCode::FORBIDDEN, [(CONTENT_TYPE, "application/json")], body)
+        });
+        let router = registry_paths.iter().fold(router, |router, path| router.route(path, refuse.clone()));
         return router.route("/", respond.clone()).route("/api/{*rest}", respond);
-    }
+    };
+    let service = Arc::new(RegistryApi { api: api.clone(), registry, port: Port::Shared });
+    let respond = any(move |request: Request| service.clone().respond(request));
+    let router = registry_paths.iter().fold(router, |router, path| router.route(path, respond.clone()));
     let settings = Arc::new(console.clone());
     let files = get(move |request: Request| {
         let (head, _) = request.into_parts();
@@ -173,7 +213,7 @@ fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, cores: ExternalSe
         std::future::ready(file.into_response())
     });
     let router = router.route("/", files.clone()).route("/console/{*path}", files);
-    Api::start(config.clone(), console.clone(), cores).add_routes(router)
+    api.add_routes(router)
 }
 
 /// An open connection.
@@ -194,6 +234,23 @@ struct Server {
 }
 
 impl Server {
+    /// Returns the server of a socket, the socket for the runtime, and its address.
+    fn new(
+        config: &Arc<BrokerConfig>,
+        listener: std::net::TcpListener,
+        router: Router,
+    ) -> io::Result<(Server, TcpListener, SocketAddr)> {
+        let address = listener.local_addr()?;
+        listener.set_nonblocking(true)?;
+        let server = Server {
+            config: config.clone(),
+            bound: address.ip().to_canonical(),
+            router,
+            connections: Mutex::default(),
+        };
+        Ok((server, TcpListener::from_std(listener)?, address))
+    }
+
     /// Returns the TLS state of the port, if it accepts no plaintext.
     fn required_tls(&self) -> Option<&Tls> {
         self.config.security.metrics.as_ref()?.tls.as_ref()

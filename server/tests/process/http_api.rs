@@ -2,7 +2,7 @@
 
 mod access;
 mod cases;
-mod client;
+pub(crate) mod client;
 mod data;
 mod generated;
 mod hostile_state;
@@ -18,7 +18,7 @@ use crate::broker::{Broker, Folder, await_some};
 use crate::security::{self, write_file};
 
 /// The password of all PLAIN users.
-const PASSWORD: &str = "plain-password";
+pub(crate) const PASSWORD: &str = "plain-password";
 
 /// Returns the properties that enable ACLs and define the PLAIN users. Only `admin` has any permission.
 fn secure_properties() -> String {
@@ -36,7 +36,7 @@ const COORDINATOR_PROPERTIES: &str =
     "offsets.topic.num.partitions=2\ntransaction.state.log.num.partitions=2\ngroup.initial.rebalance.delay.ms=0\n";
 
 /// Returns the address of the HTTP port that a node has logged.
-fn http_address(log: &str) -> SocketAddr {
+pub(crate) fn http_address(log: &str) -> SocketAddr {
     let (_, url) = log.split_once("metrics on ").expect("the log has the HTTP address");
     url.split('/').nth(2).and_then(|address| address.parse().ok()).expect("the URL has an address")
 }
@@ -57,24 +57,24 @@ fn start_open(folder: &Folder) -> (Broker, Http) {
 }
 
 /// Starts a broker with one SASL listener and [`secure_properties`].
-fn start_secure(folder: &Folder, flags: &str) -> (Broker, Http) {
+pub(crate) fn start_secure(folder: &Folder, flags: &str) -> (Broker, Http) {
     start(folder, format!("--listen SASL_PLAINTEXT://127.0.0.1:0 {flags}").trim_end(), &secure_properties())
 }
 
 /// Returns one field of each element of an array.
-fn column(items: &Value, field: &str) -> Value {
+pub(crate) fn column(items: &Value, field: &str) -> Value {
     items.as_array().expect("an array").iter().map(|item| item[field].clone()).collect()
 }
 
 /// Shortcuts for requests that must succeed.
 impl Http {
     #[track_caller]
-    fn create_topic(&self, name: &str, partitions: usize) {
+    pub(crate) fn create_topic(&self, name: &str, partitions: usize) {
         self.post("topics", json!({ "name": name, "partitions": partitions })).expect(201);
     }
 
     #[track_caller]
-    fn produce(&self, topic: &str, records: impl IntoIterator<Item = Value>) {
+    pub(crate) fn produce(&self, topic: &str, records: impl IntoIterator<Item = Value>) {
         self.post(&format!("topics/{topic}/records"), json!({ "records": Value::from_iter(records) })).expect(200);
     }
 
@@ -87,7 +87,7 @@ impl Http {
 
     /// Creates an ACL that applies to all hosts.
     #[track_caller]
-    fn allow(&self, user: &str, operation: &str, resource_type: &str, name: &str) {
+    pub(crate) fn allow(&self, user: &str, operation: &str, resource_type: &str, name: &str) {
         let principal = format!("User:{user}");
         let acl =
             json!({ "principal": principal, "operation": operation, "resource_type": resource_type, "name": name });
@@ -101,7 +101,7 @@ impl Http {
 
     /// Returns the items of all pages. `path` must have a query.
     #[track_caller]
-    fn all_pages(&self, path: &str) -> Value {
+    pub(crate) fn all_pages(&self, path: &str) -> Value {
         let (mut items, mut cursor) = (Vec::new(), String::new());
         for _ in 0..1_000 {
             let page = self.get(&format!("{path}{cursor}")).expect(200).json();

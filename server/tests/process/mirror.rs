@@ -170,3 +170,23 @@ fn bad_input_is_explained_and_reveals_no_secret() {
         assert!(!log.contains("hunter2"), "{log}");
     }
 }
+
+#[test]
+fn a_mirror_serves_the_schemas_of_its_source_and_reuses_no_id_after_a_failover() {
+    use crate::schema_registry::{record_schema, register, registry_of, try_register};
+    let old = Site::start("mirror-schemas-old", "--http 127.0.0.1:0");
+    let new = Site::start("mirror-schemas-new", "--http 127.0.0.1:0");
+    let source = registry_of(&old.broker.log());
+    let standby = registry_of(&new.broker.log());
+    let ids = ["a", "b"].map(|name| register(&source, name, &record_schema(name)));
+    new.write_source("standby", old.broker.address, "");
+    new.cli.ok("mirror create standby --topics _schemas");
+    new.cli.ok("mirror sync standby --timeout 1m");
+    assert_eq!(standby.get("/registry/schemas").json(), source.get("/registry/schemas").json());
+    assert_eq!(register(&standby, "a", &record_schema("a")), ids[0], "a serializer may repeat its registration");
+    assert_has(&try_register(&standby, "c", &record_schema("c")).expect(422).body, &["42205", "mirror"]);
+
+    drop(old);
+    new.cli.ok("mirror failover standby --yes");
+    assert_eq!(register(&standby, "c", &record_schema("c")), ids[1] + 10_001);
+}

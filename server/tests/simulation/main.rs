@@ -159,6 +159,14 @@ const MIRRORED: WorkloadSpec = WorkloadSpec {
     ..COMBINED
 };
 
+/// The schema registries of three brokers.
+const SCHEMAS: WorkloadSpec = WorkloadSpec {
+    test: "registries_never_give_an_id_two_schemas",
+    run_seed: replicated::schemas::run_seed,
+    min_acknowledged: replicated::schemas::MIN_REGISTERED,
+    corrupts_disk: false,
+};
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -266,6 +274,11 @@ mod cluster_seeds {
     #[test]
     fn mirror_takes_over_from_its_source() {
         check_workload(MIRRORED, 2);
+    }
+
+    #[test]
+    fn registries_never_give_an_id_two_schemas() {
+        check_workload(SCHEMAS, 3);
     }
 
     #[test]

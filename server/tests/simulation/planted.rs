@@ -247,6 +247,17 @@ fn planted_bugs_of_mirroring_are_found_by_scenarios() {
 }
 
 #[test]
+fn planted_bugs_of_the_schema_registry_are_found_by_scenarios() {
+    use crate::replicated::schemas;
+    assert_detected(&[
+        (Bug::RegistryAppendsWithoutCondition, schemas::race_for_an_id, "names two schemas"),
+        (Bug::RegistryForgetsNextId, schemas::compact_the_highest_id, "names two schemas"),
+        (Bug::RegistryAnswersWithoutCatchingUp, schemas::look_up_a_new_id, "schema is missing"),
+        (Bug::RegistryTrustsStaleMetadata, schemas::ask_an_isolated_broker, "schema is missing"),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_groups_are_found_by_scenarios() {
     use crate::wire::{groups, share_groups::starts};
     assert_detected(&[

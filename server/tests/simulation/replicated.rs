@@ -20,6 +20,7 @@ pub(crate) mod operations;
 mod rolling;
 mod router;
 mod scenarios;
+pub(crate) mod schemas;
 mod scripted;
 pub(crate) mod sharing;
 pub(crate) mod slots;

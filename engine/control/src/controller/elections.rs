@@ -10,7 +10,6 @@ use super::operations::can_take_over;
 use super::partition_change::{PartitionChange, needs_unclean_election};
 use super::placement;
 use super::request::truncate_name;
-use crate::ids::CoordinatorKind;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
@@ -147,7 +146,7 @@ async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) ->
 /// Performs two automatic repairs on partitions:
 /// - Runs an unclean election for each leaderless partition whose topic allows it. A partition is leaderless when all
 ///   its ISR and ELR members are fenced. See rule R22 in `engine/docs/replication.md`.
-/// - Adds replicas to internal topics that were created while the cluster had too few brokers.
+/// - Adds replicas to internal topics, and to the schema registry's, if they were created with too few brokers.
 pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
@@ -155,8 +154,7 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     for topic in image.topics.values() {
         context.yield_budget.spend(1).await;
         let allows_unclean = image.allows_unclean_election(topic, settings);
-        let kind = CoordinatorKind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
-        let factor = kind.map_or(0, |kind| placement::internal_replication_factor(image, settings, kind));
+        let factor = placement::min_replication_factor(image, settings, topic);
         if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
             continue;
         }

@@ -10,7 +10,9 @@ use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::ids::CoordinatorKind;
+use crate::metadata::configs::topic_configs::{RegistryOwner, registry_owner};
 use crate::metadata::cordon::CORDONED_LOG_DIRS;
+use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ApiError, ErrorCode};
@@ -216,6 +218,15 @@ pub fn internal_replication_factor(image: &MetadataImage, settings: &Settings, k
     };
     let brokers = image.brokers.keys().filter(|id| image.accepts_replicas(**id)).count();
     (image.broker_values(settings).number(name) as usize).min(brokers).max(1)
+}
+
+/// Returns the number of replicas to which the controller raises `topic`, or 0 for an ordinary topic. The topic of the
+/// schema registry gets as many as that of the committed offsets.
+pub(crate) fn min_replication_factor(image: &MetadataImage, settings: &Settings, topic: &Topic) -> usize {
+    let is_registry = registry_owner(&topic.configs) == RegistryOwner::Corelog;
+    let kind = CoordinatorKind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
+    kind.or(is_registry.then_some(CoordinatorKind::Group))
+        .map_or(0, |kind| internal_replication_factor(image, settings, kind))
 }
 
 /// Rejects a new replica on a drained or cordoned broker (KIP-1066).

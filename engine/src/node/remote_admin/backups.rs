@@ -1,7 +1,7 @@
-//! Writes the backups of the metadata and of committed offsets (TS26).
+//! Writes the backups of the metadata, of committed offsets and of schemas (TS26).
 //!
 //! The unfenced broker with the lowest id saves the metadata, and each group coordinator's broker saves its offsets.
-//! Every broker saves the retention that its topics inherit.
+//! The leader of `_schemas` saves that topic. Every broker saves the retention that its topics inherit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{RemoteAdmin, invalid, stopping};
+use super::{RemoteAdmin, invalid, schemas, stopping};
 use crate::coordinator::group::{GroupReply, GroupRequest};
 use crate::coordinator::{self, CoordinatorKind};
 use crate::io::YieldBudget;
 use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
 use crate::node::Core;
+use crate::node::schema_log::AppendCondition;
 use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
 use crate::protocol::{ApiError, ErrorCode};
 use crate::remote::backup::{
@@ -29,7 +30,8 @@ use crate::stats::RemoteTask;
 
 /// The longest wait after a failed backup.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The interval at which changed metadata is saved between two full backups. A restore must not apply an old retention.
+/// The interval at which changed metadata and schemas are saved between two full backups. A restore must not apply an
+/// old retention, and must have the schemas of the uploaded records.
 const METADATA_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between the warnings that the retention of restored partitions is still paused.
 const REMINDER_INTERVAL: Duration = Duration::from_hours(1);
@@ -56,6 +58,8 @@ struct Backups {
     is_for_restore: bool,
     /// The metadata log offset of the last image that was considered for a backup.
     image_offset: i64,
+    /// The end of `_schemas` at its last backup by this broker.
+    schemas_end: Option<AppendCondition>,
     /// The directories that may have more backups than are kept.
     unpruned: BTreeSet<String>,
 }
@@ -95,7 +99,7 @@ pub async fn run_backups(core: Core) {
                 tracing::warn!("{UNFINISHED_RESTORE}")
             }
             (Some(ApiError { message: Some(message), .. }), None) => {
-                tracing::error!("cannot back up the metadata and group offsets; will retry. {message}")
+                tracing::error!("cannot back up the metadata, group offsets and schemas; will retry. {message}")
             }
             (None, Some(_)) if is_ready => tracing::info!("the backups in the remote store are up to date again"),
             _ => {}
@@ -113,6 +117,9 @@ pub async fn run_backups(core: Core) {
         let until = core.io().now() + delay;
         while core.io().now() < until {
             core.io().sleep_until(until.min(core.io().now() + METADATA_INTERVAL)).await;
+            if is_ready && last_error.is_none() && backups.write_schemas().await.is_err() {
+                break;
+            }
             let has_changed = backups.image_offset != backups.admin.image().offset && !core.has_stale_metadata();
             if has_changed && is_ready && last_error.is_none() && backups.write_metadata(Rewrite::Never).await.is_err()
             {
@@ -122,11 +129,12 @@ pub async fn run_backups(core: Core) {
     }
 }
 
-/// Saves the offsets of this broker's coordinators while a restore is unfinished. Returns the coordinator partitions
-/// that this broker has not saved, or `None` if the cluster has no coordinators.
+/// Saves the schemas and the offsets that this broker leads while a restore is unfinished. Returns the coordinator
+/// partitions that this broker has not saved, or `None` if the cluster has no coordinators.
 pub(super) async fn save_restored_offsets(core: &Core) -> Result<Option<BTreeSet<i32>>, ApiError> {
     let mut backups = Backups::new(core, true);
     backups.write_defaults(Rewrite::Never).await?;
+    backups.write_schemas().await?;
     let unsaved = backups.write_offsets().await?;
     let image = core.image();
     let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(None) };
@@ -147,15 +155,16 @@ impl Backups {
             written: BTreeMap::new(),
             is_for_restore,
             image_offset: -1,
+            schemas_end: None,
             unpruned: BTreeSet::new(),
         }
     }
 
     /// The metadata comes last, because a restore takes it as a sign that the backup is complete. Once
-    /// there is such a sign, offsets that cannot be saved no longer hold the metadata back.
+    /// there is such a sign, offsets and schemas that cannot be saved no longer hold the metadata back.
     async fn write_all(&mut self) -> Result<(), ApiError> {
         self.admin.claim().await?;
-        let offsets = self.write_offsets().await.map(drop);
+        let offsets = self.write_offsets().await.map(drop).and(self.write_schemas().await);
         let directory = backup::metadata_directory(&self.admin.image().instance_id);
         if offsets.is_ok() || !self.admin.client.list(&directory, "").await?.0.is_empty() {
             self.write_metadata(Rewrite::AtNewPosition).await?;
@@ -223,6 +232,29 @@ impl Backups {
         result.map(|()| Some(unsaved))
     }
 
+    /// Saves the topic `_schemas`, if this broker leads it and it has changed. A leader that cannot serve it yet
+    /// leaves that to a later call.
+    async fn write_schemas(&mut self) -> Result<(), ApiError> {
+        let end = schemas::end_if_leader(&self.admin).await.ok().flatten();
+        let Some(end) = end.filter(|end| self.schemas_end.as_ref() != Some(end)) else { return Ok(()) };
+        let contents = match schemas::collect(&self.admin, &end).await {
+            Err(error) if error.error.retriable() && error.error != ErrorCode::CorruptMessage => return Ok(()),
+            contents => contents?,
+        };
+        let image = self.admin.image();
+        let directory = backup::schemas_directory(&image.instance_id);
+        let backup = Dated { position: Position::of(&image), contents };
+        let sealed = self.admin.core.io().spawn_blocking(move || {
+            let sealed = seal(&backup);
+            check_json_size(&sealed, MAX_PARSED_BYTES).map(|()| sealed)
+        });
+        let sealed = sealed.await.map_err(|error| invalid(format!("Cannot start a thread: {error}.")))?;
+        let sealed = sealed.map_err(|reason| unwritable(&directory, reason))?;
+        self.put(&directory, sealed.into(), false).await?;
+        self.schemas_end = Some(end);
+        Ok(())
+    }
+
     /// Writes `backup` if its contents have changed, or if `rewrite` requires it.
     async fn write(
         &mut self,
@@ -248,6 +280,13 @@ impl Backups {
         let sealed = Bytes::from(seal(&backup));
         // The limit of a reader also depends on its memory, which the operator can raise.
         check_json_size(&sealed, MAX_PARSED_BYTES).map_err(|reason| unwritable(&directory, reason))?;
+        self.put(&directory, sealed, is_empty).await?;
+        self.written.insert(directory, (rewrite, version));
+        Ok(())
+    }
+
+    /// Adds a backup to `directory`.
+    async fn put(&mut self, directory: &str, sealed: Bytes, is_empty: bool) -> Result<(), ApiError> {
         let _memory = self.admin.pool.reserve(2 * sealed.len()).await;
         self.admin.check_owner().await?;
         let own = self.admin.image().instance_id.clone();
@@ -255,12 +294,11 @@ impl Backups {
             return Err(invalid(UNFINISHED_RESTORE));
         }
         // A failed write may take effect.
-        self.written.remove(&directory);
+        self.written.remove(directory);
         // Only a backup that has been read back may displace an older one.
-        self.unpruned.remove(&directory);
-        backup::write(&self.admin.client, &directory, &sealed, is_empty).await?;
-        self.unpruned.insert(directory.clone());
-        self.written.insert(directory, (rewrite, version));
+        self.unpruned.remove(directory);
+        backup::write(&self.admin.client, directory, &sealed, is_empty).await?;
+        self.unpruned.insert(directory.to_owned());
         Ok(())
     }
 

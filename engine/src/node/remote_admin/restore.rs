@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use self::offsets::OffsetsStep;
 use self::settings::SettingsOutcome;
-use super::{Caller, RemoteAdmin, backups, invalid, json};
+use super::{Caller, RemoteAdmin, backups, invalid, json, schemas};
 use crate::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
 use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::controller::{ControllerRequest, NewTopic};
@@ -26,10 +26,12 @@ use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
 use crate::metadata::acls::{Operation, ResourceType};
 use crate::metadata::configs::broker_configs;
+use crate::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner};
 use crate::metadata::image::LocalImage;
 use crate::metadata::records::encode_all;
 use crate::metadata::remote::{RESTORE_PRODUCER_ID_GAP, RemotePointer};
 use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::node::schema_log;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::remote::adoption::Candidate;
 use crate::remote::backup::{
@@ -85,6 +87,9 @@ pub enum RestoreStep {
     /// Creates a topic or its further partitions, with the given pointers and leader epochs by partition index: the
     /// replication factor and the metadata offset.
     Topic(SavedTopic, BTreeMap<i32, (RemotePointer, i32)>),
+    /// Writes the schemas of the cluster to the topic `_schemas`: `SchemasOutcome`. The flag is true if Corelog's
+    /// registry has written that topic. The broker first applies the metadata up to the given offset.
+    Schemas(String, bool, i64),
     /// Commits some of the offsets that a coordinator partition has saved: `OffsetsOutcome`.
     Offsets(OffsetsStep),
     /// Writes this broker's first backup of offsets: the coordinator partitions that it has not saved, if there are
@@ -114,6 +119,7 @@ impl RestoreStep {
         match self {
             Self::TakeOver(cluster) => Some(format!("take the remote store over from cluster {cluster}")),
             Self::Topic(topic, _) => Some(format!("restore the topic {}", topic.name)),
+            Self::Schemas(cluster, ..) => Some(format!("restore the schemas of cluster {cluster}")),
             Self::Offsets(step) => Some(format!("restore group offsets of cluster {}", step.instance_id)),
             Self::Finish(step) => Some(format!("restore the ACLs of cluster {}", step.instance_id)),
             _ => None,
@@ -214,6 +220,12 @@ pub(super) async fn serve(admin: &RemoteAdmin, step: RestoreStep, caller: &dyn C
         RestoreStep::Prepare(id, partition) => json(read_partition(admin, &id, partition, true).await),
         RestoreStep::MarkReplaced(id) => json(record(admin, Milestone::Replaced(&parse_id(&id)?.to_string())).await),
         RestoreStep::Topic(topic, pointers) => json(create_topic(admin, caller, topic, pointers).await),
+        RestoreStep::Schemas(cluster, is_owned, offset) => {
+            caller.authorize(Operation::AlterConfigs, ResourceType::Topic, schema_log::TOPIC)?;
+            progress_of(admin, &cluster).await?;
+            image_at(admin, offset).await?;
+            json(schemas::restore(admin, &cluster, is_owned).await)
+        }
         RestoreStep::Offsets(step) => json(offsets::restore(admin, caller, step).await),
         RestoreStep::SaveOffsets(offset) => {
             image_at(admin, offset).await?;
@@ -616,7 +628,7 @@ pub(super) async fn resume_retention(admin: &RemoteAdmin, topic: &str, partition
 async fn create_topic(
     admin: &RemoteAdmin,
     caller: &dyn Caller,
-    saved: SavedTopic,
+    mut saved: SavedTopic,
     pointers: BTreeMap<i32, (RemotePointer, i32)>,
 ) -> Result<(usize, i64), ApiError> {
     saved.validate().map_err(|reason| invalid(format!("The topic is not valid: {reason}.")))?;
@@ -632,6 +644,10 @@ async fn create_topic(
     let replicas = saved.replication_factor.min(brokers.max(1));
     let describe = |(name, value)| format!("restore the config {name}={value} of the topic {}", saved.name);
     let configs: Vec<String> = saved.configs.iter().map(describe).collect();
+    if saved.name == schema_log::TOPIC && !saved.is_tiered() {
+        // No registry may assign an id before the topic has its records.
+        saved.configs.insert(REGISTRY_OWNER.to_owned(), RegistryOwner::Restore.name().to_owned());
+    }
     let result = admin.submit(topic_request(id, saved, replicas, pointers)).await;
     let code = result.as_ref().map_or_else(|error| error.error.code(), |()| 0);
     caller.audit(configs.into_iter().map(|config| (config, code)).collect());

@@ -1,9 +1,10 @@
-//! Backups of the metadata and of committed offsets, from which a new cluster can be restored (TS26).
+//! Backups of the metadata, of committed offsets and of schemas, from which a new cluster can be restored (TS26).
 //!
 //! ```text
 //! backup/<instance id>/metadata/<20-digit milliseconds>-<nonce>
 //! backup/<instance id>/brokers/<node id>/<20-digit milliseconds>-<nonce>
 //! backup/<instance id>/offsets/<coordinator partition>/<20-digit milliseconds>-<nonce>
+//! backup/<instance id>/schemas/<20-digit milliseconds>-<nonce>
 //! backup/<instance id>/restore/<milestone>
 //! backup/<instance id>/restored-offsets/<old coordinator partition>/<nonce>
 //! ```
@@ -215,6 +216,22 @@ impl Contents for SavedOffsets {
     }
 }
 
+/// The live records of the topic `_schemas`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedSchemas {
+    /// The topic's id, in its text form.
+    pub topic_id: String,
+    /// The key and the value of each record, in the order of their offsets.
+    pub records: Vec<(String, String)>,
+}
+
+impl Contents for SavedSchemas {
+    /// The registry checks each record when it reads the topic.
+    fn validate(&mut self, _: &mut Rejected) -> Checked {
+        validate_topic_id(&self.topic_id)
+    }
+}
+
 /// The metadata of a cluster, without secrets and without the settings of its nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SavedMetadata {
@@ -292,6 +309,11 @@ pub fn metadata_directory(cluster_id: &str) -> String {
 /// Returns the directory of the backups of a cluster's committed offsets.
 pub fn offsets_directory(cluster_id: &str) -> String {
     format!("{BACKUPS}/{cluster_id}/offsets")
+}
+
+/// Returns the directory of the backups of a cluster's schemas.
+pub fn schemas_directory(cluster_id: &str) -> String {
+    format!("{BACKUPS}/{cluster_id}/schemas")
 }
 
 /// Returns the directory of the backups of a cluster's broker defaults.

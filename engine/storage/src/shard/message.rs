@@ -66,6 +66,9 @@ pub enum Request {
     WriteMarkers(Vec<MarkerPart>),
     /// Appends a batch that a broker has built. Completes when all in-sync replicas have it on stable storage.
     Append(PartitionId, Bytes),
+    /// Like [`Request::Append`], for the topic of the schema registry. Fails with `INVALID_UPDATE_VERSION`, and appends
+    /// nothing, unless the log has the given end.
+    AppendAt(PartitionId, Bytes, LogEnd),
     /// Lists the active producers of each partition.
     DescribeProducers(Vec<PartitionId>),
     /// Passes a request to the coordinator of the given internal topic partition.
@@ -247,6 +250,15 @@ pub struct ProducePart {
     /// [`Request::VerifyTransactions`]. Required for a transaction's first batch in the partition; may be `None` for
     /// other batches.
     pub guard: Option<VerificationGuard>,
+}
+
+/// The condition of an append to the topic of the schema registry (schema registry G9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The current leader epoch.
+    pub leader_epoch: i32,
+    /// The log end offset.
+    pub offset: i64,
 }
 
 /// A token that allows one batch to open a transaction in a partition (KIP-890). It becomes invalid if the

@@ -39,7 +39,7 @@ pub mod transaction_ends;
 mod upcalls;
 mod waiters;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -78,6 +78,8 @@ use produce::backpressure::Backpressure;
 pub use produce::mirrored::{BatchSummary, MirroredLog, Refusal};
 pub use produce::prevalidation::Prevalidator;
 use produce::queue::ProduceQueue;
+use produce::schema_ids::SchemaIdValidator;
+pub use produce::schema_ids::SubjectIds;
 use produce::slow_path::SlowPath;
 use produce::timeouts::CommitTimeouts;
 use produce::validator::Validator;
@@ -124,6 +126,10 @@ pub struct Shard {
     backpressure: Backpressure,
     queue: ProduceQueue,
     slow_path: SlowPath,
+    /// Checks the schema ids of produced batches.
+    pub schema_ids: SchemaIdValidator,
+    /// Gets each image that is published to this core.
+    pub image_observer: OnceCell<ImageObserver>,
     exchange: Rc<Exchange>,
     commit_timeouts: CommitTimeouts,
     purgatory: Rc<Purgatory>,
@@ -177,6 +183,9 @@ pub struct Shard {
 /// If clients saw a newer version, their requests could reach a shard that does not know a new topic yet. A transaction
 /// could then complete without writing its marker to that topic.
 pub type PublishedImage = Rc<RefCell<LocalImage>>;
+
+/// A function that gets each published image.
+pub type ImageObserver = Box<dyn Fn(&Arc<MetadataImage>)>;
 
 /// Requests to other shards that are waiting to be put into the message queue between cores.
 #[derive(Default)]
@@ -344,6 +353,8 @@ impl Shard {
             backpressure: Backpressure::default(),
             queue: ProduceQueue::default(),
             slow_path: SlowPath::default(),
+            schema_ids: SchemaIdValidator::new(&context),
+            image_observer: OnceCell::new(),
             exchange: start.exchange,
             commit_timeouts: CommitTimeouts::new(&context),
             mirror_reports: MirrorReports::new(&context),
@@ -559,7 +570,13 @@ impl Shard {
             Request::Append(id, records) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::Append(shard.append_internal(id, records).await))
+                    reply.send(Reply::Append(shard.append_internal(id, records, None).await))
+                });
+            }
+            Request::AppendAt(id, records, end) => {
+                let shard = self.clone();
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::Append(shard.append_internal(id, records, Some(end)).await))
                 });
             }
             Request::DescribeProducers(ids) => {
@@ -650,6 +667,7 @@ impl Shard {
                     image.offset <= self.context.image.borrow().offset,
                     "a metadata image must be applied before it is published"
                 );
+                self.image_observer.get().inspect(|observe| observe(&image));
                 *self.published.borrow_mut() = image.into();
                 reply.send(Reply::Publish);
             }

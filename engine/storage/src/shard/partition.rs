@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::message::{
-    EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
+    EpochEndResult, ListedOffset, LogEnd, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
     Verification, VerificationGuard, VerifyTransaction,
 };
 use super::mirror_role::MirrorRole;
@@ -68,6 +68,8 @@ pub(crate) struct Partition {
     has_lost_markers: bool,
     /// The value of `read.only`.
     is_read_only: bool,
+    /// True for the topic of the schema registry, which accepts only conditional appends.
+    is_registry: bool,
     /// `None` if the partition has never been mirrored.
     pub(super) mirror: Option<Box<MirrorRole>>,
 }
@@ -77,6 +79,7 @@ const NO_OFFSETS_LEFT: &str = "The partition has reached the highest offset, 2^6
 
 const MIRRORED: &str = "The topic is the copy of a mirror, and not writable. See `corelog mirror status`.";
 const READ_ONLY: &str = "The topic has read.only=true.";
+const REGISTRY: &str = "Only the built-in schema registry writes this topic; see schema.registry.owner.";
 
 fn policy_violation(message: &str) -> AppendOutcome {
     let details = RejectionDetails { record_errors: Vec::new(), message: Some(message.to_owned()) };
@@ -196,6 +199,8 @@ pub(super) fn topic_rules(config: &TopicConfig) -> TopicRules {
         max_decompressed_record_bytes: config.max_decompressed_message_bytes.max(0) as u64,
         segment_bytes: config.segment_bytes.max(0) as usize,
         compacted: config.compact,
+        validates_key_schema: config.validates_key_schema,
+        validates_value_schema: config.validates_value_schema,
     }
 }
 
@@ -220,6 +225,7 @@ impl Partition {
             is_internal: is_internal(&topic.name),
             has_lost_markers: false,
             is_read_only: false,
+            is_registry: false,
             mirror: None,
         }
     }
@@ -242,7 +248,8 @@ impl Partition {
     /// Applies the topic's effective configs, and the result of [`crate::metadata::mirrors::Mirrors::seal`].
     pub(crate) fn apply(&mut self, config: &TopicConfig, seal: Option<Option<Seal>>) {
         self.rules = topic_rules(config);
-        self.relaxed = config.durability_relaxed;
+        self.relaxed = config.durability_relaxed && !config.is_registry;
+        self.is_registry = config.is_registry;
         self.allows_delete = config.delete;
         self.is_read_only = config.is_read_only;
         self.mirror = seal.map(|seal| Box::new(MirrorRole::new(seal, &self.log.borrow())));
@@ -623,6 +630,7 @@ impl Partition {
         journal: &Journal,
         batch: &Validated<'_>,
         guard: Option<VerificationGuard>,
+        expected_end: Option<&LogEnd>,
     ) -> AppendOutcome {
         assert!(self.role.is_leader, "{}: only the leader may assign offsets", self.name);
         let committed_end = self.committed_end();
@@ -641,8 +649,16 @@ impl Partition {
         if self.is_copy() {
             return policy_violation(MIRRORED);
         }
-        if self.is_read_only && batch.producer.is_none() {
-            return policy_violation(READ_ONLY);
+        if let Some(expected) = expected_end {
+            let end = LogEnd { leader_epoch: self.role.epoch, offset: log.log_end_offset() };
+            if !self.is_registry || *expected != end && !planted!(RegistryAppendsWithoutCondition) {
+                return AppendOutcome::Completed(Produced::rejected(ErrorCode::InvalidUpdateVersion));
+            }
+        }
+        let is_reserved = self.is_registry && expected_end.is_none();
+        let refusal = self.is_read_only.then_some(READ_ONLY).or(is_reserved.then_some(REGISTRY));
+        if let Some(reason) = refusal.filter(|_| batch.producer.is_none()) {
+            return policy_violation(reason);
         }
         if let Some(producer) = &batch.producer {
             let incoming = IncomingBatch {
@@ -653,11 +669,12 @@ impl Partition {
                 transactional: batch.is_transactional,
             };
             let rejected = |error| AppendOutcome::Completed(Produced { log_start_offset, ..Produced::rejected(error) });
-            match log.producers().check(&incoming) {
-                // The retry of a stored batch still succeeds, so that its producer does not send it elsewhere too.
-                SequenceCheck::Append | SequenceCheck::Reject(_) if self.is_read_only => {
-                    return policy_violation(READ_ONLY);
-                }
+            let check = log.producers().check(&incoming);
+            // The retry of a stored batch still succeeds, so that its producer does not send it elsewhere too.
+            if let Some(reason) = refusal.filter(|_| !matches!(check, SequenceCheck::Duplicate(_))) {
+                return policy_violation(reason);
+            }
+            match check {
                 SequenceCheck::Append => {
                     if !log.producers().contains(producer.id)
                         && let Some(error) = self.role.rejections.hold_back(&incoming)

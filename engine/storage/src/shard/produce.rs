@@ -11,6 +11,7 @@ mod oversized;
 pub(super) mod prevalidation;
 pub(super) mod queue;
 pub(super) mod rejected_batches;
+pub(super) mod schema_ids;
 pub(super) mod slow_path;
 pub(super) mod timeouts;
 mod transactions;

@@ -25,6 +25,7 @@ use zstd::zstd_safe::{CParameter, DCtx};
 
 use super::lz4::Lz4Reader;
 use super::record::{Malformed, Source};
+use super::schema_ids::Skipped;
 use super::sizes::{ZSTD_OVERHEAD_BYTES, ZstdSizes};
 
 /// How the records of a batch are compressed.
@@ -611,7 +612,7 @@ pub(super) enum StreamError {
 /// Lets the record parser read from a decompressing stream. Keys, values and headers are skipped rather than returned,
 /// so parsing needs no memory beyond the fixed-size decompression buffer.
 impl Source for Stream<'_> {
-    type Bytes = ();
+    type Bytes = Skipped;
     type Error = StreamError;
 
     #[inline]
@@ -625,8 +626,9 @@ impl Source for Stream<'_> {
     }
 
     #[inline]
-    fn take(&mut self, n: u64) -> Result<(), StreamError> {
-        if self.skip_buffered(n) == 0 { Ok(()) } else { Err(Malformed::Truncated.into()) }
+    fn take(&mut self, n: u64) -> Result<Skipped, StreamError> {
+        let skipped = Skipped::new(self.buffered(), n);
+        if self.skip_buffered(n) == 0 { Ok(skipped) } else { Err(Malformed::Truncated.into()) }
     }
 
     #[inline]
@@ -635,7 +637,9 @@ impl Source for Stream<'_> {
     }
 
     #[inline]
-    fn since(&self, _position: u64) {}
+    fn since(&self, _position: u64) -> Skipped {
+        Skipped::default()
+    }
 }
 
 enum Decoder<'a> {

@@ -13,6 +13,7 @@ mod lz4;
 #[expect(clippy::module_inception, reason = "Kafka also uses the name `record` for both the package and the type")]
 pub mod record;
 pub mod retain;
+mod schema_ids;
 mod sizes;
 pub mod validate;
 mod varint;
@@ -22,6 +23,7 @@ pub use builder::BatchBuilder;
 pub use compression::{Codec, CompressionError, Scratch, ValidationLimits};
 pub use record::{Malformed, Record, Records};
 pub use retain::{BatchFilter, Retained, Unreadable};
+pub use schema_ids::{RecordPart, UsedSchemaId};
 pub use validate::{Checked, RejectReason, Rejected, TopicRules, Validated, check_yielding, validate};
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! varint length prefix, -1 for null. A header is a non-null key and a value.
 //!
 //! The parser is generic over a `Source`: from a slice it returns subslices, and from a decompressing stream it
-//! returns only the numeric fields. Its functions are always inlined, so that the loop over a slice makes no calls and
+//! returns only the numeric fields and the schema ids. Its functions are always inlined, so that the loop over a slice makes no calls and
 //! keeps its position in registers.
 //!
 //! Invariant: the fields of a returned record exactly fill its declared length.
@@ -13,6 +13,7 @@
 use thiserror::Error;
 
 use super::compression::{MAX_LOOKAHEAD, Stream, StreamError};
+use super::schema_ids::Skipped;
 
 /// A format error in the records section of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -135,7 +136,7 @@ impl<'a> Iterator for Records<'a> {
 
 /// An input for the record parser: a slice or a decompressing stream.
 pub(super) trait Source {
-    /// The type in which [`Source::take`] returns bytes. It is a slice for in-memory input, and `()` for a
+    /// The type in which [`Source::take`] returns bytes. It is a slice for in-memory input, and [`Skipped`] for a
     /// decompressing stream, which skips the bytes.
     type Bytes;
     /// The error type for reading records from this input. It represents both [`Malformed`] records and failures of the
@@ -191,13 +192,13 @@ fn unzigzag(value: u64) -> i64 {
     ((value >> 1) as i64) ^ -((value & 1) as i64)
 }
 
-/// The fields of a parsed record. `B` is a byte slice, or `()` if the key, value and headers were skipped.
+/// The fields of a parsed record. `B` is a byte slice, or [`Skipped`] if they come from a stream.
 pub(super) struct Parsed<B> {
     attributes: i8,
     pub(super) timestamp_delta: i64,
     pub(super) offset_delta: i32,
     pub(super) key: Option<B>,
-    value: Option<B>,
+    pub(super) value: Option<B>,
     headers: B,
     header_count: i32,
 }
@@ -272,7 +273,7 @@ pub(super) async fn next_record(
     max_bytes: u64,
     reported: &mut u64,
     on_progress: &impl AsyncFn(usize),
-) -> Result<Parsed<()>, StreamError> {
+) -> Result<Parsed<Skipped>, StreamError> {
     let bytes = stream.position() - *reported;
     if bytes >= SHORT_RECORD {
         on_progress(bytes as usize).await;
@@ -327,7 +328,7 @@ async fn skip_fields(
     stream: &mut Stream<'_>,
     end: u64,
     on_progress: &impl AsyncFn(usize),
-) -> Result<Parsed<()>, StreamError> {
+) -> Result<Parsed<Skipped>, StreamError> {
     let attributes = stream.byte()? as i8;
     let timestamp_delta = stream.varlong()?;
     let offset_delta = stream.varint()?;
@@ -340,8 +341,9 @@ async fn skip_fields(
         skip_nullable(stream, end, on_progress).await?.ok_or(Malformed::HeaderKey)?;
         skip_nullable(stream, end, on_progress).await?;
     }
+    let headers = Skipped::default();
     match stream.position() == end {
-        true => Ok(Parsed { attributes, timestamp_delta, offset_delta, key, value, headers: (), header_count }),
+        true => Ok(Parsed { attributes, timestamp_delta, offset_delta, key, value, headers, header_count }),
         false => Err(Malformed::RecordSize.into()),
     }
 }
@@ -350,12 +352,13 @@ async fn skip_nullable(
     stream: &mut Stream<'_>,
     end: u64,
     on_progress: &impl AsyncFn(usize),
-) -> Result<Option<()>, StreamError> {
+) -> Result<Option<Skipped>, StreamError> {
     stream.fill_to(NUMBERS_BYTES, on_progress).await?;
     let Some(mut left) = nullable_length(stream.varint()?)? else { return Ok(None) };
     if left > end.saturating_sub(stream.position()) {
         return Err(Malformed::FieldLength.into());
     }
+    let skipped = Skipped::new(stream.buffered(), left);
     on_progress(FIELD_COST_BYTES).await;
     while left > 0 {
         if stream.at_end(on_progress).await? {
@@ -365,7 +368,7 @@ async fn skip_nullable(
         left = stream.skip_buffered(left);
         on_progress((bytes - left) as usize).await;
     }
-    Ok(Some(()))
+    Ok(Some(skipped))
 }
 
 /// The fixed cost of parsing one record field, expressed as an equivalent number of bytes.

@@ -20,6 +20,7 @@ use std::task::{Context, Poll, Waker};
 use super::batch::{self, BatchError, BatchView, HEADER_SIZE, NO_PRODUCER_ID, NO_TIMESTAMP, TimestampType};
 use super::compression::{Codec, CompressionError, Encoder, Scratch, Stream, StreamError};
 use super::record::{Parsed, SliceSource, Source, next_record, read_buffered, read_record};
+use super::schema_ids::{Field, MAX_SCHEMA_IDS, RecordPart, UsedSchemaId};
 
 /// First Produce version that may carry zstd (KIP-110).
 const FIRST_VERSION_WITH_ZSTD: i16 = 7;
@@ -58,6 +59,10 @@ pub struct TopicRules {
     pub segment_bytes: usize,
     /// Whether `cleanup.policy` includes compact, so that every record needs a key.
     pub compacted: bool,
+    /// `confluent.key.schema.validation`: every key that is not null must begin with a schema id.
+    pub validates_key_schema: bool,
+    /// `confluent.value.schema.validation`: the same for values.
+    pub validates_value_schema: bool,
 }
 
 impl Default for TopicRules {
@@ -72,6 +77,8 @@ impl Default for TopicRules {
             max_decompressed_record_bytes: 2_147_483_639,
             segment_bytes: 1 << 30,
             compacted: false,
+            validates_key_schema: false,
+            validates_value_schema: false,
         }
     }
 }
@@ -142,9 +149,17 @@ pub struct Checked {
     recompressed: Option<Vec<u8>>,
     newest: MaxTimestamp,
     timestamp_type: TimestampType,
+    schema_ids: Box<[UsedSchemaId]>,
 }
 
 impl Checked {
+    /// Returns the different schema ids in the parts of the records that the topic validates. The caller must check
+    /// that the registry has them.
+    #[inline]
+    pub fn schema_ids(&self) -> &[UsedSchemaId] {
+        &self.schema_ids
+    }
+
     /// Returns the memory of the recompressed batch in bytes, or 0 if the batch keeps its codec.
     pub fn recompressed_bytes(&self) -> usize {
         self.recompressed.as_ref().map_or(0, Vec::capacity)
@@ -243,6 +258,18 @@ impl Rejected {
     /// Creates the rejection of a batch that may be valid, but needs too much memory.
     pub fn for_memory() -> Self {
         Self::without_log_start(RejectReason::MessageTooLarge, EXCEEDS_MEMORY)
+    }
+
+    /// Creates the rejection of a batch with a schema id that `subject` does not have.
+    pub fn for_schema_id(used: &UsedSchemaId, subject: &str) -> Self {
+        let UsedSchemaId { part, id, batch_index } = *used;
+        let message =
+            format!("The record's {} has the schema id {id}, which the subject {subject} does not have.", part.name());
+        Self {
+            message: Some(message.clone()),
+            record_errors: vec![RecordError { batch_index, message }],
+            ..Self::invalid("a schema id is not registered for the topic")
+        }
     }
 
     /// Returns true if the batch might pass with higher [`super::ValidationLimits`].
@@ -382,7 +409,7 @@ pub async fn check_yielding(
             None
         }
     };
-    let newest = validator.finish()?;
+    let (newest, schema_ids) = validator.finish()?;
     let recompressed = match bytes {
         None => None,
         Some(compressed) => {
@@ -392,7 +419,7 @@ pub async fn check_yielding(
         }
     };
     check_sizes(recompressed.as_deref().unwrap_or(batch.bytes()), rules)?;
-    Ok(Checked { recompressed, newest, timestamp_type: rules.timestamp_type })
+    Ok(Checked { recompressed, newest, timestamp_type: rules.timestamp_type, schema_ids })
 }
 
 /// Updates the codec, length and CRC of a recompressed batch. The records are not re-encoded, because their format is
@@ -564,6 +591,8 @@ struct RecordValidator<'r> {
     consecutive: bool,
     newest: MaxTimestamp,
     errors: RecordErrors,
+    /// At most one more than [`MAX_SCHEMA_IDS`].
+    schema_ids: Vec<UsedSchemaId>,
 }
 
 impl<'r> RecordValidator<'r> {
@@ -578,6 +607,7 @@ impl<'r> RecordValidator<'r> {
             consecutive: true,
             newest: MaxTimestamp { timestamp: NO_TIMESTAMP, offset_delta: 0 },
             errors: RecordErrors::default(),
+            schema_ids: Vec::new(),
         }
     }
 
@@ -621,7 +651,7 @@ impl<'r> RecordValidator<'r> {
         index
     }
 
-    fn records<S: Source>(&mut self, source: &mut S) -> Result<(), S::Error> {
+    fn records<S: Source<Bytes: Field>>(&mut self, source: &mut S) -> Result<(), S::Error> {
         for index in 0..self.count {
             let record = read_record(source)?;
             self.record(index, &record);
@@ -630,7 +660,7 @@ impl<'r> RecordValidator<'r> {
     }
 
     #[inline(always)]
-    fn record<B>(&mut self, index: i32, record: &Parsed<B>) {
+    fn record<B: Field>(&mut self, index: i32, record: &Parsed<B>) {
         self.consecutive &= record.offset_delta == index;
         let timestamp = self.base_timestamp.wrapping_add(record.timestamp_delta);
         if timestamp > self.newest.timestamp {
@@ -640,7 +670,31 @@ impl<'r> RecordValidator<'r> {
             self.reject_null_key(index);
         } else if !self.is_valid_timestamp(self.client_append_time.unwrap_or(timestamp)) {
             self.reject_timestamp(index, self.client_append_time.unwrap_or(timestamp));
+        } else if self.rules.validates_key_schema | self.rules.validates_value_schema {
+            let key = record.key.as_ref().filter(|_| self.rules.validates_key_schema);
+            let value = record.value.as_ref().filter(|_| self.rules.validates_value_schema);
+            if key.is_none_or(|key| self.add_schema_id(index, RecordPart::Key, key.schema_id()))
+                && let Some(value) = value
+            {
+                self.add_schema_id(index, RecordPart::Value, value.schema_id());
+            }
         }
+    }
+
+    /// Notes the schema id of a key or a value. Rejects the record and returns false if it has none.
+    fn add_schema_id(&mut self, batch_index: i32, part: RecordPart, id: Option<i32>) -> bool {
+        let Some(id) = id else {
+            self.errors.add(batch_index, || {
+                let part = part.name();
+                format!("The record's {part} has no schema id, which confluent.{part}.schema.validation requires")
+            });
+            return false;
+        };
+        let is_known = |used: &UsedSchemaId| used.id == id && used.part == part;
+        if self.schema_ids.len() <= MAX_SCHEMA_IDS && !self.schema_ids.iter().any(is_known) {
+            self.schema_ids.push(UsedSchemaId { part, id, batch_index });
+        }
+        true
     }
 
     /// Returns true if Kafka would accept a record with this `timestamp`:
@@ -688,16 +742,20 @@ impl<'r> RecordValidator<'r> {
         });
     }
 
-    /// Finishes validating the batch's records. Returns their maximum timestamp, or a rejection if any record was
-    /// invalid.
-    fn finish(self) -> Result<MaxTimestamp, Rejected> {
+    /// Finishes validating the batch's records. Returns their maximum timestamp and their schema ids, or a rejection
+    /// if any record was invalid.
+    fn finish(self) -> Result<(MaxTimestamp, Box<[UsedSchemaId]>), Rejected> {
         // A coordinator's batches may have any increasing deltas.
         if !self.consecutive && self.append.origin != Origin::Coordinator {
             return Err(Rejected::invalid("the offset deltas are not consecutive from 0"));
         }
         match self.errors.rejection() {
             Some(rejected) => Err(rejected),
-            None => Ok(self.newest),
+            // The client may succeed by splitting the batch.
+            None if self.schema_ids.len() > MAX_SCHEMA_IDS => {
+                Err(Rejected::without_log_start(RejectReason::MessageTooLarge, "the batch has too many schema ids"))
+            }
+            None => Ok((self.newest, self.schema_ids.into())),
         }
     }
 }

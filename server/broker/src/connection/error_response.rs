@@ -58,7 +58,7 @@ macro_rules! responses {
                 fill!(response _request $code; $($fields)*);
             }),)*
             Api::CorelogRemoteStorage | Api::CorelogOperations | Api::CorelogLag | Api::CorelogNodeStats
-            | Api::CorelogDiagnostics | Api::CorelogSummary | Api::CorelogMirrors => None,
+            | Api::CorelogDiagnostics | Api::CorelogSummary | Api::CorelogMirrors | Api::CorelogSchemas => None,
         }
     };
 }

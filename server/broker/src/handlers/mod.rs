@@ -32,6 +32,7 @@ pub mod quotas;
 pub mod records;
 pub mod remote;
 pub mod route;
+pub mod schemas;
 pub mod share_fetch;
 pub mod share_groups;
 pub mod share_offsets;

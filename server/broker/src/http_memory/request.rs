@@ -10,9 +10,9 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::Charge;
+use super::{Charge, HttpMemory};
 use crate::allocator::Allocator;
 
 /// The memory of a request that the allocator does not see, which is mostly its stack.
@@ -39,9 +39,20 @@ pub struct RequestMemory {
     peak_bytes: AtomicIsize,
     /// The most by which the allocated bytes have exceeded the charge.
     peak_uncharged_bytes: AtomicIsize,
+    /// The process exits before it allocates more. Only a worker process of the schema registry has such a limit.
+    max_bytes: isize,
 }
 
 impl RequestMemory {
+    /// The exit status of a process that has reached the limit of [`RequestMemory::for_process`].
+    pub const EXIT_STATUS: i32 = 12;
+
+    /// Creates the memory of a worker process, which exits when its measured threads ask for more than `max_bytes`.
+    pub fn for_process(max_bytes: usize) -> RequestMemory {
+        let max_bytes = isize::try_from(max_bytes).unwrap_or(isize::MAX);
+        RequestMemory { max_bytes, ..RequestMemory::new(Arc::new(HttpMemory::default()).empty_charge()) }
+    }
+
     /// Creates the memory of a request, and takes over the charge of its body.
     pub fn new(body: Charge) -> RequestMemory {
         RequestMemory {
@@ -51,6 +62,7 @@ impl RequestMemory {
             allocated_bytes: AtomicIsize::new(0),
             peak_bytes: AtomicIsize::new(0),
             peak_uncharged_bytes: AtomicIsize::new(0),
+            max_bytes: isize::MAX,
         }
     }
 
@@ -146,7 +158,11 @@ impl RequestMemory {
     /// Runs inside the allocator, so it must neither allocate nor lock.
     #[cold]
     fn count(&self, change: isize) {
-        let bytes = self.allocated_bytes.fetch_add(change, Relaxed) + change;
+        let bytes = self.allocated_bytes.fetch_add(change, Relaxed).saturating_add(change);
+        if bytes > self.max_bytes {
+            // SAFETY: `_exit` takes no pointer, and runs no code of this process.
+            unsafe { libc::_exit(RequestMemory::EXIT_STATUS) };
+        }
         self.peak_bytes.fetch_max(bytes, Relaxed);
         self.peak_uncharged_bytes.fetch_max(bytes - self.charge.bytes() as isize, Relaxed);
     }
@@ -192,10 +208,7 @@ unsafe impl GlobalAlloc for MeasuredAllocator {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::http_memory::HttpMemory;
 
     const MIB: usize = 1 << 20;
 

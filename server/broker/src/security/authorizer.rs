@@ -34,7 +34,8 @@ pub enum Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    pub(crate) fn kind(self) -> ResourceType {
+    /// Returns the type of the resource.
+    pub fn kind(self) -> ResourceType {
         match self {
             Resource::Topic(_) => ResourceType::Topic,
             Resource::Group(_) => ResourceType::Group,
@@ -45,7 +46,8 @@ impl<'a> Resource<'a> {
         }
     }
 
-    pub(crate) fn name(self) -> &'a str {
+    /// Returns the name that ACLs match.
+    pub fn name(self) -> &'a str {
         match self {
             Resource::Topic(name)
             | Resource::Group(name)
@@ -118,11 +120,13 @@ impl Authorizer {
         })
     }
 
-    pub(crate) fn is_super_user(&self, subject: Subject<'_>) -> bool {
+    /// Returns true if no ACL applies to `subject`.
+    pub fn is_super_user(&self, subject: Subject<'_>) -> bool {
         self.super_users.contains(subject.principal)
     }
 
-    pub(crate) fn allows(
+    /// Returns true if `subject` may perform `operation` on `resource`.
+    pub fn allows(
         &self,
         acls: &acls::Acls,
         subject: Subject<'_>,

@@ -642,6 +642,7 @@ impl<'c> Survey<'c> {
             until: Some(Position::Offset(offsets.end)),
             is_read_committed: true,
             filter: RecordFilter::default(),
+            decoder: None,
         };
         let topic = self.existing_topic(&id.topic)?;
         let mut reader = RecordReader::resume(self.admin, topic, options, [(id.partition, offsets)].into_iter())?;

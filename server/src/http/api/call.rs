@@ -15,13 +15,16 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 use super::advertised::AdvertisedAddresses;
+use super::decoding::Decoders;
 use crate::admin::clock::{now, sleep};
+use crate::admin::decoding::RecordDecoder;
 use crate::admin::writer::IdleProducers;
 use crate::admin::{AdminClient, AdminError, ErrorKind};
 use crate::gateway::login::{Grant, HttpPeer, Logins};
 use crate::gateway::sessions::{SessionKey, Sessions};
 use crate::http::body::{CONTENT_TYPE_EVENTS, retaining, to_json};
 use crate::http::problem::{ApiResult, Problem};
+use crate::registry::Registry;
 
 pub(super) const CONTENT_TYPE_JSON: &str = "application/json";
 /// A silent stream sends a comment after this time. The write also detects a client that has left.
@@ -34,6 +37,8 @@ pub(super) struct Access {
     pub producers: IdleProducers,
     pub advertised: AdvertisedAddresses,
     pub is_read_only: bool,
+    pub registry: Arc<Registry>,
+    pub decoders: Decoders,
 }
 
 /// One request.
@@ -63,6 +68,12 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn admin(&self) -> &AdminClient {
         self.admin.as_ref().expect("a public endpoint does not use the admin client")
+    }
+
+    /// Returns a decoder with the schemas that the caller may read, or `None` if there is no caller.
+    pub(super) fn decoder(&self) -> Option<Arc<dyn RecordDecoder>> {
+        let caller = self.access.logins.caller(self.grant.as_ref()?, &self.peer);
+        Some(self.access.decoders.for_caller(self.access.registry.clone(), caller))
     }
 
     /// Returns the parameter `name` of the path.

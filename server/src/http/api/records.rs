@@ -61,6 +61,9 @@ pub(super) struct ReadQuery {
     header: Option<String>,
     /// Also return the records of open and aborted transactions.
     uncommitted: bool,
+    /// Do not decode the keys and values that name a schema. Otherwise, `key`, `contains` and `field` apply to their
+    /// JSON forms.
+    raw: bool,
     /// Let a stream skip records when the topic is too fast, rather than fall behind. Not for a page.
     sample: bool,
     /// The `next_cursor` of the previous page, or the id of the last event. The other parameters must stay the same.
@@ -115,6 +118,7 @@ impl ReadQuery {
                 ),
                 headers: Vec::from_iter(self.header.as_deref().map(Into::into)),
             },
+            decoder: call.decoder().filter(|_| !self.raw),
         })
     }
 }
@@ -165,7 +169,9 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
     if query.newest || query.until.is_some() {
         return Err(Problem::invalid("A stream takes neither newest nor until"));
     }
-    let (topic, options) = (call.name("topic"), query.options(call, Position::Latest, None)?);
+    let topic = call.name("topic");
+    let mut options = query.options(call, Position::Latest, None)?;
+    let sample_decoder = if query.sample { options.defer_decoding() } else { None };
     let mut reader = match decode_cursor::<ScanCursor>(call.last_event_id.as_deref().or(query.cursor.as_deref()))? {
         Some(cursor) => cursor.resume(call.admin(), topic, options)?,
         None => RecordReader::new(call.admin(), topic, options)?,
@@ -180,6 +186,7 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
         if query.sample {
             let excess = polled.records.len().saturating_sub(MAX_SAMPLE_RECORDS);
             skipped += reader.skip_backlog(MAX_SAMPLE_LAG) + polled.records.drain(..excess).len() as u64;
+            skipped += call.admin().decode_page(sample_decoder.as_deref(), &mut polled.records)?.len() as u64;
         }
         if !polled.records.is_empty() || skipped > 0 {
             let id = (reader.remaining().count() <= MAX_PARTITIONS).then(|| encode_cursor(&ScanCursor::of(&reader)));

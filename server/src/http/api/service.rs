@@ -18,16 +18,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use corelog_broker::broker::BrokerConfig;
 use corelog_broker::http_memory::{Charge, RequestMemory};
 use corelog_broker::security::caller::Caller;
-use engine::io::mailbox::ExternalSender;
-use engine::node::Message;
 use futures_lite::StreamExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::call::{Access, CONTENT_TYPE_JSON, Call};
+use super::decoding::Decoders;
 use super::endpoint::{Effect, Endpoint};
 use super::endpoints;
 use super::session::{login_problem, login_required};
@@ -36,11 +34,13 @@ use crate::admin::{AdminClient, AdminError, ErrorKind};
 use crate::config::{ConsoleConfig, ConsoleMode};
 use crate::gateway::callers::{Callers, Permit, Workload};
 use crate::gateway::connector::LocalNode;
-use crate::gateway::login::{Grant, HttpPeer, Logins, Secret};
+use crate::gateway::login::{Grant, HttpPeer, LoginError, LoginMethod, Logins, Secret};
 use crate::gateway::sessions::SessionKey;
+use crate::gateway::verified::VerifiedSecrets;
 use crate::http::body::header_text;
 use crate::http::origin::{check_host, check_origin, is_from_browser};
 use crate::http::problem::{ApiResult, Problem};
+use crate::registry::Registry;
 use crate::runtime;
 
 pub(super) const PREFIX: &str = "/api/v1";
@@ -80,14 +80,12 @@ pub(crate) struct Api {
     access: Arc<Access>,
     callers: Callers,
     logins: Arc<Semaphore>,
+    verified: VerifiedSecrets,
 }
 
 impl Api {
     /// Creates the API, and starts the task that closes idle connections and sessions.
-    pub(crate) fn start(config: Arc<BrokerConfig>, console: ConsoleConfig, cores: ExternalSender<Message>) -> Arc<Api> {
-        let node = Arc::new(LocalNode::new(config, cores));
-        let weak = Arc::downgrade(&node);
-        node.config.shared.http_memory.on_growth(move || weak.upgrade().into_iter().for_each(|it| it.signal_shards()));
+    pub(crate) fn start(node: Arc<LocalNode>, console: ConsoleConfig, registry: Arc<Registry>) -> Arc<Api> {
         let is_read_only = console.mode == ConsoleMode::ReadOnly;
         let (sessions, producers) = Default::default();
         let access = Arc::new(Access {
@@ -96,14 +94,18 @@ impl Api {
             producers,
             advertised: Default::default(),
             is_read_only,
+            registry,
+            decoders: Decoders::new(node.config.shared.http_memory.clone(), console.external_registry.clone()),
         });
         let (callers, logins) = (Callers::new(node.clone()), Arc::new(Semaphore::new(MAX_LOGINS)));
-        let api = Arc::new(Api { node, console, access, callers, logins });
+        let api = Arc::new(Api { node, console, access, callers, logins, verified: VerifiedSecrets::default() });
         let cleaned = api.clone();
         tokio::spawn(async move {
             loop {
                 sleep(CLEANUP_INTERVAL).await;
                 cleaned.callers.close_idle();
+                cleaned.access.decoders.remove_expired();
+                cleaned.verified.remove_expired(now());
                 cleaned.access.sessions.close_expired(now());
             }
         });
@@ -125,7 +127,7 @@ impl Api {
     /// Responds to a request for the path of `endpoints`.
     async fn respond(self: Arc<Self>, endpoints: Arc<[Arc<Endpoint>]>, request: Request) -> Response {
         let (head, body) = request.into_parts();
-        if let Err(problem) = check_host(&head, &peer_of(&head), &self.console).and_then(|()| check_origin(&head)) {
+        if let Err(problem) = self.check_host(&head).and_then(|()| check_origin(&head)) {
             return problem.into_response();
         }
         match endpoints.iter().find(|endpoint| endpoint.method == head.method) {
@@ -144,9 +146,7 @@ impl Api {
     }
 
     async fn call(&self, endpoint: Arc<Endpoint>, mut head: Parts, body: Body) -> ApiResult<Response> {
-        if !self.node.is_serving() {
-            return Err(AdminError::new(ErrorKind::Unavailable, "The node is starting").into());
-        }
+        self.check_serving()?;
         let (peer, session, is_public) = (peer_of(&head), session_key(&head), endpoint.effect == Effect::Public);
         let grant = match self.authenticate(&head, &peer, session.as_ref()).await {
             Err(_) if is_public => None,
@@ -158,16 +158,9 @@ impl Api {
         }
         let parameters = RawPathParams::from_request_parts(&mut head, &()).await;
         let parameters = parameters.map_err(|_| Problem::invalid("A name in the path is not UTF-8"))?;
-        let memory = self.node.config.shared.http_memory.empty_charge();
+        let memory = self.empty_charge();
         let caller = grant.as_ref().filter(|_| !is_public).map(|grant| self.access.logins.caller(grant, &peer));
-        let is_large = body.size_hint().upper().is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES as u64);
-        let (upload, max_bytes) = match caller.clone().filter(|_| is_large) {
-            Some(caller) => {
-                (Some(self.admit(caller, Workload::Upload).await?), MAX_BODY_BYTES.min(memory.limit() / BODY_DIVISOR))
-            }
-            None => (None, MAX_SMALL_BODY_BYTES),
-        };
-        let body = read_body(&head, body, max_bytes, &memory).await?;
+        let (body, upload) = self.read_body(&head, body, caller.clone(), &[CONTENT_TYPE_JSON], &memory).await?;
         let (admin, permits) = match caller {
             Some(caller) => {
                 let permit = self.admit(caller, endpoint.workload).await?;
@@ -211,6 +204,84 @@ impl Api {
         Ok(response.await.expect("a handler responds or fails"))
     }
 
+    fn check_serving(&self) -> ApiResult<()> {
+        match self.node.is_serving() {
+            true => Ok(()),
+            false => Err(AdminError::new(ErrorKind::Unavailable, "The node is starting").into()),
+        }
+    }
+
+    pub(crate) fn check_host(&self, request: &Parts) -> ApiResult<()> {
+        check_host(request, &peer_of(request), &self.console)
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.access.is_read_only
+    }
+
+    pub(crate) fn empty_charge(&self) -> Charge {
+        self.node.config.shared.http_memory.empty_charge()
+    }
+
+    /// Reads a body of one of `media_types`. A large one needs a caller, and the permit that is returned with it.
+    pub(crate) async fn read_body(
+        &self,
+        request: &Parts,
+        body: Body,
+        caller: Option<Caller>,
+        media_types: &[&str],
+        memory: &Charge,
+    ) -> ApiResult<(Bytes, Option<Permit>)> {
+        let is_large = body.size_hint().upper().is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES as u64);
+        let (upload, max_bytes) = match caller.filter(|_| is_large) {
+            Some(caller) => {
+                (Some(self.admit(caller, Workload::Upload).await?), MAX_BODY_BYTES.min(memory.limit() / BODY_DIVISOR))
+            }
+            None => (None, MAX_SMALL_BODY_BYTES),
+        };
+        Ok((read_body(request, body, media_types, max_bytes, memory).await?, upload))
+    }
+
+    /// Returns the caller of a request to the schema registry, whose clients send their secret with every request.
+    ///
+    /// A secret is ignored if the node takes none, as in Confluent's registry. `is_turned_on` admits anonymous callers
+    /// beyond loopback, like `--console on`.
+    pub(crate) async fn authenticate_client(
+        &self,
+        request: &Parts,
+        peer: &Arc<HttpPeer>,
+        is_turned_on: bool,
+    ) -> ApiResult<Caller> {
+        self.check_serving()?;
+        let logins = &self.access.logins;
+        let session = session_key(request);
+        let takes_secrets =
+            || logins.methods(peer).iter().any(|it| matches!(it, LoginMethod::Password | LoginMethod::Token));
+        let address = peer.address.ip();
+        let grant = match header_text(&request.headers, AUTHORIZATION).filter(|_| takes_secrets()) {
+            _ if session.is_some() => self.authenticate(request, peer, session.as_ref()).await?,
+            // A browser's header may be the password of the metrics.
+            Some(_) if is_from_browser(request) => self.authenticate(request, peer, None).await?,
+            Some(header) => match self.verified.find(address, header, now()).filter(|it| logins.is_valid(it, peer)) {
+                Some(grant) => grant,
+                None => {
+                    let grant = self.authenticate(request, peer, None).await?;
+                    self.verified.insert(address, header, grant.clone(), now());
+                    grant
+                }
+            },
+            None => {
+                let listener = || logins.anonymous_listener(peer).filter(|_| is_turned_on);
+                let anonymous = || listener().map(|index| Grant::new(None, LoginMethod::Anonymous, index));
+                Arc::new(logins.without_secret(peer).or_else(anonymous).ok_or_else(|| login_required(logins, peer))?)
+            }
+        };
+        if logins.is_banned(peer) {
+            return Err(login_problem(LoginError::Banned));
+        }
+        Ok(logins.caller(&grant, peer))
+    }
+
     /// Returns the identity of a session, of the Authorization header, of a certificate, or the anonymous one, in this
     /// order. A session or header that is not valid is an error, so that a request never runs with fewer permissions
     /// than its sender assumes.
@@ -245,7 +316,7 @@ impl Api {
         runtime::on_thread("http", log_in).await.map_err(no_thread)?.map(Arc::new).map_err(login_problem)
     }
 
-    async fn admit(&self, caller: Caller, workload: Workload) -> ApiResult<Permit> {
+    pub(crate) async fn admit(&self, caller: Caller, workload: Workload) -> ApiResult<Permit> {
         let permit = self.callers.admit(caller, workload).await;
         permit.ok_or_else(|| Problem::too_many_requests("Too many requests of this kind are in progress."))
     }
@@ -287,15 +358,21 @@ fn secret_of(authorization: &str) -> Option<Secret> {
 }
 
 /// Reads the body, and reserves its memory as it arrives.
-async fn read_body(request: &Parts, body: Body, max_bytes: usize, memory: &Charge) -> ApiResult<Bytes> {
+async fn read_body(
+    request: &Parts,
+    body: Body,
+    media_types: &[&str],
+    max_bytes: usize,
+    memory: &Charge,
+) -> ApiResult<Bytes> {
     if body.is_end_stream() && request.method != Method::POST {
         return Ok(Bytes::new());
     }
     // A form of another site can send a POST, but not with this type.
     let media_type =
         header_text(&request.headers, CONTENT_TYPE).and_then(|it| it.split(';').next()).unwrap_or_default();
-    if !media_type.trim().eq_ignore_ascii_case(CONTENT_TYPE_JSON) {
-        let detail = format!("The request needs the header Content-Type: {CONTENT_TYPE_JSON}.");
+    if !media_types.iter().any(|it| media_type.trim().eq_ignore_ascii_case(it)) {
+        let detail = format!("The request needs the header Content-Type: {}.", media_types[0]);
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "Unsupported media type", detail));
     }
     let too_large =

@@ -90,7 +90,9 @@ fn describe(call: &Call, grant: Option<&Grant>) -> Session {
 
 fn set_cookie(call: &Call, value: &str, max_age_s: u64) {
     let (name, secure) = (&call.cookie_name, if call.peer.has_tls { "; Secure" } else { "" });
-    call.cookie.replace(Some(format!("{name}={value}; Max-Age={max_age_s}; HttpOnly; SameSite=Strict{secure}")));
+    // The default path would be /api/v1, and the console also uses /registry.
+    let cookie = format!("{name}={value}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Strict{secure}");
+    call.cookie.replace(Some(cookie));
 }
 
 pub(super) fn get(call: &Call, _: NoQuery, (): ()) -> ApiResult<Session> {

@@ -400,6 +400,14 @@ impl<'a> Values<'a> {
                     { "events": { "after_ms": 0 } },
                 ])
             }
+            ApiKey::CorelogSchemas => json!([
+                { "read": { "offset": 0, "last_epoch": -1 } },
+                { "read": { "offset": -5, "last_epoch": many } },
+                { "append": { "topic_id": text, "leader_epoch": 0, "offset": many } },
+                "create",
+                "take_over",
+                "sync_metadata",
+            ]),
             ApiKey::CorelogMirrors => {
                 let settings = json!({ "topics": text, "groups": group, "copies_acls": true, "is_paused": false });
                 let digests =

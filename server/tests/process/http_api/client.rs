@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a client. Each request has its own connection. A path without a leading slash is below `/api/v1/`.
 #[derive(Clone)]
-pub(super) struct Http {
-    pub(super) address: SocketAddr,
+pub(crate) struct Http {
+    pub(crate) address: SocketAddr,
     source: Option<IpAddr>,
     /// With the address that the server's certificate must have.
     tls: Option<(Arc<ClientConfig>, IpAddr)>,
@@ -33,38 +33,38 @@ trait Socket: Read + Write {}
 impl<T: Read + Write> Socket for T {}
 
 impl Http {
-    pub(super) fn new(address: SocketAddr) -> Http {
+    pub(crate) fn new(address: SocketAddr) -> Http {
         let headers = [("Host", address.to_string()), ("Content-Type", "application/json".to_owned())];
         Http { address, source: None, tls: None, headers: headers.into() }
     }
 
-    pub(super) fn with_header(&self, name: &'static str, value: &str) -> Http {
+    pub(crate) fn with_header(&self, name: &'static str, value: &str) -> Http {
         let mut http = self.clone();
         http.headers.insert(name, value.to_owned());
         http
     }
 
-    pub(super) fn without_header(&self, name: &str) -> Http {
+    pub(crate) fn without_header(&self, name: &str) -> Http {
         let mut http = self.clone();
         http.headers.remove(name).expect("the client has the header");
         http
     }
 
-    pub(super) fn with_password(&self, user: &str, password: &str) -> Http {
+    pub(crate) fn with_password(&self, user: &str, password: &str) -> Http {
         self.with_header("Authorization", &format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))))
     }
 
-    pub(super) fn with_token(&self, token: &str) -> Http {
+    pub(crate) fn with_token(&self, token: &str) -> Http {
         self.with_header("Authorization", &format!("Bearer {token}"))
     }
 
     /// Returns a client that connects from `source`. Every address in 127.0.0.0/8 is local.
-    pub(super) fn with_source(&self, source: [u8; 4]) -> Http {
+    pub(crate) fn with_source(&self, source: [u8; 4]) -> Http {
         Http { source: Some(source.into()), ..self.clone() }
     }
 
     /// Returns a client that trusts the file `ca.pem` in `folder`, and presents the file `certificate`.
-    pub(super) fn with_tls(&self, folder: &Folder, certificate: Option<&str>) -> Http {
+    pub(crate) fn with_tls(&self, folder: &Folder, certificate: Option<&str>) -> Http {
         let store = |name| Store::new(read_file(&folder.path(name)).expect("the certificate exists"));
         let stores = Stores { keys: certificate.map(store), key_password: None, trusted: Some(store("ca.pem")) };
         let config = tls::client_config(&stores).expect("the TLS stores are valid");
@@ -72,43 +72,43 @@ impl Http {
     }
 
     /// Returns a TLS client that expects the certificate of the address `name`.
-    pub(super) fn with_server_name(self, name: IpAddr) -> Http {
+    pub(crate) fn with_server_name(self, name: IpAddr) -> Http {
         Http { tls: self.tls.map(|(config, _)| (config, name)), ..self }
     }
 
     /// Opens a session, and returns a client that sends its cookie and its CSRF token.
     #[track_caller]
-    pub(super) fn log_in(&self, user: &str, password: &str) -> Http {
+    pub(crate) fn log_in(&self, user: &str, password: &str) -> Http {
         self.in_session(&self.try_log_in(user, password).expect(200))
     }
 
-    pub(super) fn try_log_in(&self, user: &str, password: &str) -> Reply {
+    pub(crate) fn try_log_in(&self, user: &str, password: &str) -> Reply {
         self.post("session", json!({ "password": { "user": user, "password": password } }))
     }
 
     /// Returns a client for the session that `login` has opened.
-    pub(super) fn in_session(&self, login: &Reply) -> Http {
+    pub(crate) fn in_session(&self, login: &Reply) -> Http {
         let cookie = login.headers["set-cookie"].split(';').next().expect("a cookie");
         let token = login.json()["csrf_token"].clone();
         self.with_header("Cookie", cookie).with_header("X-CSRF-Token", token.as_str().expect("a CSRF token"))
     }
 
-    pub(super) fn get(&self, path: &str) -> Reply {
+    pub(crate) fn get(&self, path: &str) -> Reply {
         self.send("GET", path, Value::Null)
     }
 
-    pub(super) fn post(&self, path: &str, body: Value) -> Reply {
+    pub(crate) fn post(&self, path: &str, body: Value) -> Reply {
         self.send("POST", path, body)
     }
 
     /// Sends a request, which has no body if `body` is null.
-    pub(super) fn send(&self, method: &str, path: &str, body: Value) -> Reply {
+    pub(crate) fn send(&self, method: &str, path: &str, body: Value) -> Reply {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.with_header("Content-Length", &body.len().to_string()).send_bytes(method, path, body.as_bytes())
     }
 
     /// Sends `body` after the head, and adds no header that describes its length.
-    pub(super) fn send_bytes(&self, method: &str, path: &str, body: &[u8]) -> Reply {
+    pub(crate) fn send_bytes(&self, method: &str, path: &str, body: &[u8]) -> Reply {
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let headers = String::from_iter(self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")));
         let (request, mut socket) = (format!("{method} {prefix}{path}"), self.connect());
@@ -139,7 +139,7 @@ fn connect_from(source: IpAddr, address: SocketAddr) -> io::Result<TcpStream> {
 
 /// Connects with the smallest window and segments, so that the kernel buffers only a few kilobytes of a response.
 #[expect(unsafe_code, reason = "tokio cannot set the segment size")]
-pub(super) fn connect_with_small_buffers(address: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) fn connect_with_small_buffers(address: SocketAddr) -> io::Result<TcpStream> {
     let (socket, segment_bytes) = (tokio::net::TcpSocket::new_v4()?, 88_i32);
     socket.set_recv_buffer_size(1)?;
     let (value, length) = ((&raw const segment_bytes).cast(), size_of_val(&segment_bytes) as libc::socklen_t);
@@ -158,12 +158,12 @@ fn connect_socket(socket: tokio::net::TcpSocket, address: SocketAddr) -> io::Res
 }
 
 /// A response. If it is a stream of events, its body is empty and its connection stays open.
-pub(super) struct Reply {
+pub(crate) struct Reply {
     request: String,
-    pub(super) status: u16,
+    pub(crate) status: u16,
     /// By their names in lower case.
-    pub(super) headers: BTreeMap<String, String>,
-    pub(super) body: String,
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) body: String,
     reader: BufReader<Box<dyn Socket>>,
     /// The bytes of a stream that do not form a whole event yet.
     pending: Vec<u8>,
@@ -171,10 +171,10 @@ pub(super) struct Reply {
 
 /// A server-sent event.
 #[derive(Debug)]
-pub(super) struct Event {
-    pub(super) name: String,
-    pub(super) id: Option<String>,
-    pub(super) data: Value,
+pub(crate) struct Event {
+    pub(crate) name: String,
+    pub(crate) id: Option<String>,
+    pub(crate) data: Value,
 }
 
 impl std::fmt::Display for Reply {
@@ -210,31 +210,31 @@ impl Reply {
         Ok(reply)
     }
 
-    pub(super) fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         self.headers.get("content-type").is_some_and(|it| it == "text/event-stream")
     }
 
     #[track_caller]
-    pub(super) fn expect(self, status: u16) -> Reply {
+    pub(crate) fn expect(self, status: u16) -> Reply {
         assert_eq!(self.status, status, "{self}");
         self
     }
 
     /// Checks that the response is a problem (RFC 9457) with this status, and that it contains `words`.
     #[track_caller]
-    pub(super) fn expect_problem(&self, status: u16, words: &str) {
+    pub(crate) fn expect_problem(&self, status: u16, words: &str) {
         assert!(self.status == status && self.body.contains(words), "expected {status} and \"{words}\": {self}");
         assert_eq!(self.headers["content-type"], "application/problem+json", "{self}");
         assert_eq!(self.json()["status"], status, "{self}");
     }
 
     #[track_caller]
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self}"))
     }
 
     /// Returns the next event, or `None` at the end of the stream.
-    pub(super) fn next_event(&mut self) -> Option<Event> {
+    pub(crate) fn next_event(&mut self) -> Option<Event> {
         assert!(self.is_stream(), "expected a stream: {self}");
         // The comments of a silent stream restart the timeout of the socket.
         let deadline = Instant::now() + TIMEOUT;
@@ -262,7 +262,7 @@ impl Reply {
 
     /// Returns the events up to the first one whose data contains `words`.
     #[track_caller]
-    pub(super) fn events_until(&mut self, words: &str) -> Vec<Event> {
+    pub(crate) fn events_until(&mut self, words: &str) -> Vec<Event> {
         let mut events = Vec::<Event>::new();
         while events.last().is_none_or(|event| !event.data.to_string().contains(words)) {
             let Some(event) = self.next_event() else { panic!("the stream ended without \"{words}\": {events:?}") };
@@ -273,7 +273,7 @@ impl Reply {
 
     /// Checks that the next event is an error with this status, and that the stream ends with it.
     #[track_caller]
-    pub(super) fn expect_error_event(&mut self, status: u16) {
+    pub(crate) fn expect_error_event(&mut self, status: u16) {
         let event = self.next_event().expect("the stream reports why it ends");
         assert!(event.name == "error" && event.data["status"] == status, "{event:?}");
         assert!(self.next_event().is_none(), "an error ends the stream");

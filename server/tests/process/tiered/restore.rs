@@ -163,3 +163,25 @@ fn a_chosen_cluster_id_confirms_the_restore() {
     assert_eq!(count(&cli, "t"), 9);
     cli.ok(&with_instance_id);
 }
+
+#[test]
+fn a_restore_brings_the_schemas_back_and_reuses_no_id() {
+    use crate::schema_registry::{record_schema, register, registry_of};
+    let (mut tiered, _) = Tiered::without_topic(149, &[]);
+    let http = registry_of(&tiered.cluster.log(0));
+    let ids = ["kept", "hidden", "gone", "last"].map(|name| register(&http, name, &record_schema(name)));
+    for path in ["hidden", "gone", "gone?permanent=true"] {
+        http.send("DELETE", &format!("/registry/subjects/{path}"), serde_json::Value::Null).expect(200);
+    }
+    http.send("PUT", "/registry/config/kept", serde_json::json!({ "compatibility": "FULL" })).expect(200);
+    let before = http.get("/registry/schemas?deleted=true").json();
+    tiered.fill("t", "");
+    tiered.await_backup("FULL");
+    let restore = tiered.lose(&[]);
+    tiered.cluster.cli(0).ok(&restore);
+
+    let http = registry_of(&tiered.cluster.log(0));
+    assert_eq!(http.get("/registry/schemas?deleted=true").json(), before);
+    assert_eq!(http.get("/registry/config/kept").json()["compatibilityLevel"], "FULL");
+    assert_eq!(register(&http, "new", &record_schema("new")), ids[3] + 10_001);
+}

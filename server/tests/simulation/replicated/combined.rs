@@ -6,7 +6,7 @@
 //! | [`topics`] | The topics of a seed and their configs |
 //! | [`history`] | The checker: which records exist, which may be deleted, and which a consumer may receive |
 //! | [`disk_limit`] | The checker's rule for `--max-disk` |
-//! | [`producers`], [`consumers`], [`share_consumer`], [`operator`] | The clients |
+//! | [`producers`], [`consumers`], [`share_consumer`], [`operator`], [`registries`] | The clients |
 //! | [`dead_letters`] | The check that each rejected record has a dead letter |
 //! | [`audit`] | The checks after the faults have stopped |
 //! | [`mirrored`] | The same workload on a cluster that is mirrored, and then on its mirror |
@@ -30,6 +30,7 @@ mod membership;
 pub(crate) mod mirrored;
 mod operator;
 mod producers;
+mod registries;
 mod restore;
 mod share_consumer;
 mod topics;
@@ -53,6 +54,7 @@ use self::topics::Layout;
 use self::workload::{Phase, Workload};
 use super::load::Clients;
 use super::nemesis::Nemesis;
+use super::schemas::Ledger;
 use super::tiered::Tiering;
 use super::versions::Builds;
 use super::{addresses, broker_options, cluster_of, ms};
@@ -78,6 +80,7 @@ struct Seed {
     tiering: Option<Tiering>,
     history: Rc<RefCell<History>>,
     outcome: Outcome,
+    schemas: Rc<RefCell<Ledger>>,
 }
 
 /// Runs one seed.
@@ -129,7 +132,16 @@ impl Seed {
             virtual_time: Duration::ZERO,
             tally: BTreeMap::new(),
         };
-        Seed { number, rng, history, layout, faults, tiering: has_store.then(|| Tiering::new(number)), outcome }
+        Seed {
+            number,
+            rng,
+            history,
+            layout,
+            faults,
+            tiering: has_store.then(|| Tiering::new(number)),
+            outcome,
+            schemas: Rc::default(),
+        }
     }
 
     fn into_outcome(mut self) -> Outcome {
@@ -169,7 +181,7 @@ impl Seed {
         unshared.loses_disks = self.has(Feature::DiskReplacement);
         unshared.runs_admin.set(false);
         self.tiering.iter().for_each(|tiering| tiering.attach(cluster, &clients));
-        Workload::new(cluster, &clients, &self.layout, &self.history, generation)
+        Workload::new(cluster, &clients, &self.layout, &self.history, &self.schemas, generation)
     }
 
     fn build_cluster(&mut self, world: Rc<World>, generation: u64) -> Cluster {
@@ -299,6 +311,9 @@ impl<'a> ClusterRun<'a> {
     /// Creates the topics and starts the clients.
     fn set_up(&mut self) {
         self.workload.spawn("setup", Phase::Setup, topics::set_up);
+        if self.seed.has(Feature::Schemas) {
+            self.workload.spawn("registry setup", Phase::Setup, registries::set_up);
+        }
         self.enter(Phase::Setup);
         self.cluster.world.set_faults(self.seed.faults.clone());
         self.workload.phase.set(Phase::Faults);
@@ -337,6 +352,7 @@ impl<'a> ClusterRun<'a> {
         for image in self.cluster.brokers().iter().filter_map(|broker| broker.image()) {
             self.seed.history.borrow_mut().observe_uploads(&image);
         }
+        self.seed.schemas.borrow_mut().lose_cluster();
         // The writes that are in flight take effect during the downtime.
         store.with_objects(self.cluster.world.now() + MAX_WAIT, |_| ());
         self.seed.outcome.virtual_time += ms(self.seed.rng.between(1_000, 8_000));
@@ -365,6 +381,9 @@ impl<'a> ClusterRun<'a> {
         self.enter(Phase::Draining);
         self.nemesis.quiesce();
         self.workload.spawn("audit", Phase::Draining, audit::audit);
+        if self.seed.has(Feature::Schemas) {
+            self.workload.spawn("registry audit", Phase::Draining, registries::audit);
+        }
         self.enter(Phase::Draining);
         self.seed.tiering.iter().for_each(|tiering| tiering.wait_for_uploads(self.cluster));
         self.note_broker_evidence();

@@ -6,8 +6,7 @@ use super::api::{BalanceReport, MAX_LISTED_MOVES, NodeChange, NodeLoad, Partitio
 use super::steps::Move;
 use super::{View, automatic, can_take_over, checks, target_of};
 use crate::controller::balancer::{self, BrokerState, Options, Refusal, Skew, SkewKind};
-use crate::controller::placement::internal_replication_factor;
-use crate::ids::CoordinatorKind;
+use crate::controller::placement::min_replication_factor;
 use crate::ids::PartitionId;
 use crate::io::TIME_SLICE;
 use crate::io::buffer::BLOCK;
@@ -266,13 +265,13 @@ impl View<'_> {
         checks::check_start(self.image, goal, false)?;
         if let Goal::SetReplicas { topics, replicas } = goal {
             // The controller would add the replicas again.
-            for kind in CoordinatorKind::ALL.into_iter().filter(|kind| topics.iter().any(|it| it == kind.topic())) {
-                let min = internal_replication_factor(self.image, self.settings, kind);
+            for topic in topics.iter().filter_map(|name| self.image.topic(name)) {
+                let min = min_replication_factor(self.image, self.settings, topic);
                 if usize::from(*replicas) < min {
                     let reason = format!(
                         "The internal topic {} keeps {min} replicas: its configured replication factor, or one on \
                          each node that is not drained. Lower that setting, or drain a node first.",
-                        kind.topic()
+                        topic.name
                     );
                     return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
                 }

@@ -1,8 +1,8 @@
 //! Topic config definitions and validation.
 //!
-//! The table is that of Kafka 4.4's `LogConfig.java`, with Corelog's `DURABILITY`, [`READ_ONLY`] and
-//! [`RETENTION_TIME`]. One row holds everything about a config: its description, its constraint, its broker-wide
-//! default and its typed field.
+//! The table is that of Kafka 4.4's `LogConfig.java`, with Corelog's `DURABILITY`, [`READ_ONLY`], [`REGISTRY_OWNER`] and
+//! [`RETENTION_TIME`], and Confluent's configs for schema validation. One row holds everything about a config: its
+//! description, its constraint, its broker-wide default and its typed field.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -17,6 +17,36 @@ pub(crate) const DURABILITY: &str = "durability";
 
 /// The config with which a topic rejects producers.
 pub const READ_ONLY: &str = "read.only";
+
+/// The config that reserves a topic for Corelog's schema registry. Its values are those of [`RegistryOwner`].
+pub const REGISTRY_OWNER: &str = "schema.registry.owner";
+
+/// The value of [`REGISTRY_OWNER`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RegistryOwner {
+    /// The topic accepts producers.
+    None,
+    /// Only the schema registry writes the topic.
+    Corelog,
+    /// Only a restore writes the topic, and has not finished.
+    Restore,
+}
+
+impl RegistryOwner {
+    /// Returns the value of the config.
+    pub fn name(self) -> &'static str {
+        match self {
+            RegistryOwner::None => "none",
+            RegistryOwner::Corelog => "corelog",
+            RegistryOwner::Restore => "restore",
+        }
+    }
+
+    fn parse(text: &str) -> RegistryOwner {
+        let owners = [RegistryOwner::Corelog, RegistryOwner::Restore];
+        owners.into_iter().find(|owner| owner.name() == text.trim()).unwrap_or(RegistryOwner::None)
+    }
+}
 
 /// The config that sets how retention measures a record's age: `received` from its arrival at the broker, `record` from
 /// its timestamp.
@@ -158,6 +188,11 @@ topic_configs! {
     /// The compression level used when the broker recompresses batches with Zstandard.
     supported("compression.zstd.level", T::Int, "3", V::Between(-131_072, 22),
         define_broker_default("compression.zstd.level")) => compression_zstd_level: i32,
+    /// Whether each key that is not null must begin with the id of a schema of the subject TOPIC-key.
+    supported("confluent.key.schema.validation", T::Boolean, "false", V::Any, from![]) => validates_key_schema: bool,
+    /// Whether each value that is not null must begin with the id of a schema of the subject TOPIC-value.
+    supported("confluent.value.schema.validation", T::Boolean, "false", V::Any, from![])
+        => validates_value_schema: bool,
     /// How long tombstones are retained after compaction first processes them.
     supported("delete.retention.ms", T::Long, "86400000", V::AtLeast(0), from!["log.cleaner.delete.retention.ms"])
         => delete_retention_ms: i64,
@@ -249,6 +284,9 @@ topic_configs! {
     /// record, or the record's timestamp if that is later and not in the future. 'record' uses the record's timestamp,
     /// as Kafka does.
     supported(RETENTION_TIME, T::String, "received", V::OneOf(&["received", "record"]), from![]),
+    /// The writer of the topic _schemas. With 'corelog', the built-in schema registry writes it, and producers get
+    /// POLICY_VIOLATION. A restore from the remote store sets 'restore' until it has written the schemas.
+    supported(REGISTRY_OWNER, T::String, "none", V::OneOf(&["none", "corelog", "restore"]), from![]),
     /// The segment size at which a new segment is rolled.
     supported("segment.bytes", T::Int, "1073741824", V::AtLeast(1 << 20), from!["log.segment.bytes"]),
     /// The index size at which a new segment is rolled.
@@ -283,6 +321,8 @@ topic_configs! {
         retention_by_record_time: bool = text(RETENTION_TIME) == "record",
         /// Whether produce requests are acknowledged before the flush (`durability` is `relaxed`).
         durability_relaxed: bool = text(DURABILITY) == "relaxed",
+        /// Whether the topic accepts only conditional appends (`schema.registry.owner` is not `none`).
+        is_registry: bool = RegistryOwner::parse(&text(REGISTRY_OWNER)) != RegistryOwner::None,
     }
 }
 
@@ -348,6 +388,12 @@ pub fn find(name: &str) -> Option<&'static TopicConfigDef> {
 /// Returns the error message for the client.
 pub fn check(settings: &BTreeMap<String, String>) -> Result<(), String> {
     check_each(settings)?;
+    let is_only_compacted = settings.get("cleanup.policy").is_some_and(|policy| list(policy).eq(["compact"]));
+    if registry_owner(settings) == RegistryOwner::Corelog && !is_only_compacted {
+        return Err(format!(
+            "A topic with {REGISTRY_OWNER}=corelog needs cleanup.policy=compact, because retention would delete schemas."
+        ));
+    }
     check_compaction_lags(settings)
 }
 
@@ -370,6 +416,11 @@ pub fn is_tiered(settings: &BTreeMap<String, String>) -> bool {
 /// Returns true if a topic with the overrides `settings` has `read.only`.
 pub fn is_read_only(settings: &BTreeMap<String, String>) -> bool {
     settings.get(READ_ONLY).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+}
+
+/// Returns the value of [`REGISTRY_OWNER`] for a topic with the overrides `settings`.
+pub fn registry_owner(settings: &BTreeMap<String, String>) -> RegistryOwner {
+    settings.get(REGISTRY_OWNER).map_or(RegistryOwner::None, |value| RegistryOwner::parse(value))
 }
 
 fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), String> {

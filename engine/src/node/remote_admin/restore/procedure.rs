@@ -17,9 +17,11 @@ use super::{Backup, Configs, FinishStep, RestoreStep, StoredPartition, StoredPar
 use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use crate::metadata::MetadataRecord;
 use crate::metadata::acls::{Permission, ResourceType};
-use crate::metadata::configs::topic_configs;
+use crate::metadata::configs::topic_configs::{self, RegistryOwner};
 use crate::metadata::remote::RemotePointer;
 use crate::node::remote_admin::RemoteRequest;
+use crate::node::remote_admin::schemas::SchemasOutcome;
+use crate::node::schema_log;
 use crate::remote::backup::{Dated, Position, SavedTopic, time_of};
 use crate::remote::names::TOPICS;
 use crate::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
@@ -33,6 +35,8 @@ const FINGERPRINT_BYTES: usize = 16;
 const MAX_IDLE_STEPS: u128 = 60_000 / RETRY_DELAY.as_millis();
 /// The number of times that the brokers are asked to save the restored offsets.
 const SAVE_ATTEMPTS: usize = 20;
+/// The number of times that the brokers are asked to restore the schemas.
+const SCHEMA_ATTEMPTS: usize = 10;
 
 /// A client's connections to the new cluster.
 pub trait Brokers {
@@ -375,6 +379,7 @@ pub async fn restore(brokers: &mut impl Brokers, preview: &Preview, skips_failur
         call::<()>(brokers, RestoreStep::MarkSettings(instance_id.clone())).await?;
     }
     let skipped_topics = restore_topics(brokers, &mut backup, confirmed, &mut report).await?;
+    restore_schemas(brokers, &backup, &mut report).await?;
     restore_offsets(brokers, &backup, skipped_topics, &mut report).await?;
     let finishes = !backup.is_finished && (report.failures.is_empty() || skips_failures);
     if finishes && let Err(error) = save_offsets(brokers, instance_id).await {
@@ -591,6 +596,33 @@ async fn create_topic(
             topic.name, topic.replication_factor
         ));
     }
+    Ok(())
+}
+
+/// Writes the saved schemas to the topic `_schemas`, if the old cluster had that topic.
+async fn restore_schemas(brokers: &mut impl Brokers, backup: &Backup, report: &mut Report) -> Result<(), String> {
+    let Some(topic) = backup.topics.contents.iter().find(|topic| topic.name == schema_log::TOPIC) else {
+        return Ok(());
+    };
+    let is_owned = topic_configs::registry_owner(&topic.configs) == RegistryOwner::Corelog;
+    let step = RestoreStep::Schemas(backup.instance_id.clone(), is_owned, backup.metadata_offset);
+    let request = RemoteRequest::Restore(step);
+    let mut broker = None;
+    let mut failure = format!("The leader of {} keeps changing.", schema_log::TOPIC);
+    for _ in 0..SCHEMA_ATTEMPTS {
+        match brokers.call(broker.take(), &request).await {
+            Ok(SchemasOutcome::Done(problems)) => {
+                report.problems.extend(problems);
+                return Ok(());
+            }
+            Ok(SchemasOutcome::Redirect(leader)) => broker = Some(leader),
+            Err(error) => {
+                check_available(brokers).await?;
+                failure = error;
+            }
+        }
+    }
+    report.failures.push(format!("The schemas are not restored, so the schema registry is unavailable: {failure}"));
     Ok(())
 }
 

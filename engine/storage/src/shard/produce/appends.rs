@@ -77,7 +77,7 @@ impl Shard {
         }
         let size = validated.batch.len();
         self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), size);
-        let outcome = partition.append(&self.context.journal, validated, part.guard);
+        let outcome = partition.append(&self.context.journal, validated, part.guard, batch.expected_end.as_deref());
         if matches!(outcome, AppendOutcome::Appended(..)) {
             partition.data_dir().consume_quota(size);
             self.notify_followers(partition);

@@ -6,9 +6,10 @@
 //! - Its validation takes more than about a millisecond, because it decompresses to a large size.
 //! - It is so large that it needs a journal file of its own.
 //! - It needs a permit from the node's allowance; see [`oversized`].
+//! - It has a schema id that the registry does not know yet; see [`super::schema_ids`].
 //!
-//! The slow path never waits for a permit, because the holder may have a batch in the same queue. The batch waits in a
-//! task of its own instead.
+//! The slow path never waits for a permit or for the registry, because either may need a batch in the same queue. The
+//! batch waits in a task of its own instead.
 //!
 //! Invariant: batches from one connection enter a partition in arrival order. While a batch is on the slow path, later
 //! batches from the same connection to the same partition queue behind it.
@@ -30,7 +31,7 @@ use crate::protocol::{ApiKey, ErrorCode};
 use crate::record::{Checked, Rejected};
 use crate::shard::Shard;
 use crate::shard::exchange::{MAX_IDLE_CAPACITY, Prevalidation, ProduceBatch};
-use crate::shard::message::{Origin, PartitionId, ProducePart};
+use crate::shard::message::{LogEnd, Origin, PartitionId, ProducePart};
 use crate::shard::partition::BatchRules;
 
 /// Minimum interval between the warnings of a shard about batches that cannot fit into memory.
@@ -52,10 +53,21 @@ pub(crate) struct ProduceQueue {
     next_warning_at: Cell<Instant>,
 }
 
+/// The reason why a batch leaves the slow path for a task of its own.
+enum Wait {
+    Permit(MemoryPlan),
+    Registry,
+}
+
 impl Shard {
     /// Appends a batch that a broker has built, such as one of dead letters, in the way of a producer's batch with
     /// `acks=all`. Returns the error code of a Produce response.
-    pub(in crate::shard) async fn append_internal(&self, id: PartitionId, records: Bytes) -> ErrorCode {
+    pub(in crate::shard) async fn append_internal(
+        &self,
+        id: PartitionId,
+        records: Bytes,
+        expected_end: Option<LogEnd>,
+    ) -> ErrorCode {
         let budget = &self.context.memory_budget;
         // An oversized batch comes with its permit.
         let mut memory = budget.empty_reservation(crate::memory::Class::Groups);
@@ -73,6 +85,8 @@ impl Shard {
             reply_to: pending.address(0),
             shard: self.context.number,
             prevalidation: None,
+            expected_end: expected_end.map(Box::new),
+            has_waited_for_registry: false,
         });
         pending.results().await[0].error
     }
@@ -153,6 +167,10 @@ impl Shard {
                 }
             }
         };
+        if self.schema_ids.find_unknown(batch.part.id.topic_id, &verdict).is_some() {
+            self.slow_path.push(batch, Stage::New);
+            return cost;
+        }
         self.append_or_reject(&batch, verdict.map(|checked| checked.stamp(&batch.part.records, now_ms))).await;
         cost
     }
@@ -170,14 +188,15 @@ impl Shard {
                 yield_budget.spend(1 + batch.part.records.len() / BYTES_PER_COST).await;
             }
             match self.process_slowly(&mut batch, stage).await {
-                Some(plan) => self.await_permit(batch, plan),
+                Some(Wait::Permit(plan)) => self.await_permit(batch, plan),
+                Some(Wait::Registry) => self.await_registry(batch),
                 None => self.slow_path.unfinished.remove(&batch),
             }
         }
     }
 
-    /// Appends or rejects a batch of the slow path, unless it needs a permit first. Returns the plan for that permit.
-    async fn process_slowly(self: &Rc<Shard>, batch: &mut ProduceBatch, stage: Stage) -> Option<MemoryPlan> {
+    /// Appends or rejects a batch of the slow path, unless it has to wait for something first.
+    async fn process_slowly(self: &Rc<Shard>, batch: &mut ProduceBatch, stage: Stage) -> Option<Wait> {
         let io = &self.context.io;
         let mut permit = None;
         let outcome = match stage {
@@ -186,6 +205,7 @@ impl Shard {
             Stage::New => {
                 let rules = self.rules_or_reject(batch)?;
                 if let Some(verdict) = take_verdict(batch, &rules) {
+                    let Some(verdict) = self.check_schema_ids(batch, verdict) else { return Some(Wait::Registry) };
                     let verdict = verdict.map(|checked| checked.stamp(&batch.part.records, io.wall_clock_ms()));
                     self.append_or_reject(batch, verdict).await;
                     return None;
@@ -211,7 +231,8 @@ impl Shard {
             }
             self.warn_of_memory(batch);
         }
-        let verdict = outcome.verdict.map(|checked| checked.stamp(&batch.part.records, io.wall_clock_ms()));
+        let Some(verdict) = self.check_schema_ids(batch, outcome.verdict) else { return Some(Wait::Registry) };
+        let verdict = verdict.map(|checked| checked.stamp(&batch.part.records, io.wall_clock_ms()));
         if let Some(permit) = &mut permit {
             permit.shrink_to(match verdict.as_ref().map(|validated| &validated.batch) {
                 Ok(Cow::Owned(rewritten)) => 2 * rewritten.len(),
@@ -224,11 +245,23 @@ impl Shard {
         None
     }
 
+    /// Adds the check of the schema ids to `verdict`. Returns `None` if the registry must catch up first.
+    fn check_schema_ids(
+        &self,
+        batch: &ProduceBatch,
+        verdict: Result<Checked, Rejected>,
+    ) -> Option<Result<Checked, Rejected>> {
+        match self.schema_ids.find_unknown(batch.part.id.topic_id, &verdict) {
+            Some(rejected) => batch.has_waited_for_registry.then_some(Err(rejected)),
+            None => Some(verdict),
+        }
+    }
+
     /// Returns the memory that an oversized batch needs. Rejects the batch instead if it cannot be appended.
-    async fn plan_or_reject(self: &Rc<Shard>, batch: &ProduceBatch) -> Option<MemoryPlan> {
+    async fn plan_or_reject(self: &Rc<Shard>, batch: &ProduceBatch) -> Option<Wait> {
         let rules = self.rules_or_reject(batch)?;
         match oversized::plan(&batch.part.records, &rules.topic, &self.context.memory_budget) {
-            Ok(plan) => Some(plan),
+            Ok(plan) => Some(Wait::Permit(plan)),
             Err(rejected) => {
                 self.warn_of_memory(batch);
                 self.append_or_reject(batch, Err(rejected)).await;
@@ -269,6 +302,19 @@ impl Shard {
                 slow_path.unfinished.remove(&batch);
                 slow_path.resume(batch.origin);
             }
+        });
+    }
+
+    /// Lets `batch` wait until the registry has caught up, while the slow path serves the other connections.
+    fn await_registry(self: &Rc<Shard>, mut batch: ProduceBatch) {
+        self.slow_path.pause(batch.origin);
+        let shard = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            batch.has_waited_for_registry = true;
+            if !shard.schema_ids.catch_up(batch.deadline).await {
+                batch.reject_retriable(ErrorCode::RequestTimedOut);
+            }
+            shard.slow_path.push_urgent(batch, Stage::New);
         });
     }
 

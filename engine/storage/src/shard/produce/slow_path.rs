@@ -74,7 +74,7 @@ pub(crate) struct SlowPath {
     /// The batches from when they enter until the task has finished them, which it must report here.
     pub(super) unfinished: BatchCounts,
     queues: RefCell<BTreeMap<Origin, VecDeque<SlowBatch>>>,
-    /// The connections whose oldest batch has left `queues` to wait for a permit. Their other batches stay behind it.
+    /// The connections whose oldest batch has left `queues` to wait. Their other batches stay behind it.
     paused: RefCell<BTreeSet<Origin>>,
     /// The batches that hold a permit or the core's slow validation. They go first, because others may wait for either.
     urgent: RefCell<VecDeque<SlowBatch>>,

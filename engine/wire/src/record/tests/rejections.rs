@@ -282,3 +282,35 @@ fn coordinators_may_write_markers() {
     let view = BatchView::parse(&bytes).expect("the batch must parse");
     assert_eq!(view.attributes(), Attributes(0x30));
 }
+
+#[test]
+fn schema_ids_are_read_from_every_codec_and_record_size() {
+    use super::super::RecordPart::{Key, Value};
+    let rules = TopicRules { validates_key_schema: true, validates_value_schema: true, ..TopicRules::default() };
+    let append = Append { origin: Origin::Client { produce_version: 12 }, now_ms: NOW, partition: &"t-0" };
+    let check =
+        |batch: &BatchBuilder| super::super::validate::check(&batch.finish(), &rules, &append, &mut Scratch::new());
+    let framed = |id: i32, bytes: usize| [&[0][..], &id.to_be_bytes(), &vec![7; bytes]].concat();
+    for codec in [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
+        // The sizes put records inside a stream's buffer, across its end, and beyond its size.
+        for bytes in [0, 10_000, 100_000] {
+            let mut batch = BatchBuilder::new().codec(codec);
+            batch.append(NOW, None, None, &[]);
+            batch.append(NOW, Some(&framed(1, bytes)), None, &[]);
+            (1..9).for_each(|id| batch.append(NOW, None, Some(&framed(id, bytes)), &[]));
+            let checked = check(&batch).unwrap();
+            let ids = Vec::from_iter(checked.schema_ids().iter().map(|it| (it.part, it.id, it.batch_index)));
+            assert_eq!(ids, Vec::from_iter([(Key, 1, 1)].into_iter().chain((1..9).map(|id| (Value, id, id + 1)))));
+
+            // The bytes after a short value must not complete its id.
+            batch.append(NOW, None, Some(&[0; 4]), &[]);
+            batch.append(NOW, None, Some(&vec![1; bytes]), &[]);
+            let rejected = check(&batch).unwrap_err();
+            assert_eq!(rejected.reason, RejectReason::InvalidRecord);
+            assert_eq!(Vec::from_iter(rejected.record_errors.iter().map(|it| it.batch_index)), [10, 11]);
+        }
+    }
+    let mut batch = BatchBuilder::new();
+    (0..300).for_each(|id| batch.append(NOW, None, Some(&framed(id, 0)), &[]));
+    assert_eq!(check(&batch).unwrap_err().reason, RejectReason::MessageTooLarge);
+}

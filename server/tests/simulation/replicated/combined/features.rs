@@ -80,6 +80,8 @@ features! {
     StoreRefusals,
     /// A disk operation has failed in a shortage of memory or file descriptors.
     Shortages,
+    /// A schema registry has acknowledged a registration.
+    Schemas,
 }
 
 /// The features that need more than one broker.

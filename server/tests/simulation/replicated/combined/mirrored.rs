@@ -36,8 +36,11 @@ const OPERATOR: &str = "mirror operator";
 pub(crate) fn run_seed(number: u64) -> Outcome {
     let mut rng = TestRng::new(number, 3);
     let brokers = *rng.pick(&[1, 1, 3, 3, 3, 4]);
-    // The checks of these two features depend on the history of a single cluster's disks and bucket.
-    let features = Features::choose(&mut rng, brokers).without(Feature::Restore).without(Feature::MaxDisk);
+    // The checks of these features depend on the history of a single cluster's disks, bucket and ids.
+    let features = Features::choose(&mut rng, brokers)
+        .without(Feature::Restore)
+        .without(Feature::MaxDisk)
+        .without(Feature::Schemas);
     let faults = choose_faults(number, &mut rng, &features);
     let layout = Rc::new(Layout::choose(&mut rng, features, brokers));
     let is_failover = rng.one_in(2);

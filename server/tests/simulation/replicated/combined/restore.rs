@@ -23,7 +23,7 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     };
     let image = retry(&mut router, read_image).await;
     workload.history.borrow_mut().observe_restore(&image, workload.now_ms());
-    for topic in image.topics.values().filter(|topic| !topic.name.starts_with("__")) {
+    for topic in image.topics.values().filter(|topic| !topic.name.starts_with('_')) {
         let counts = topic.partitions.iter().map(|partition| partition.replicas.len());
         workload.replica_counts.borrow_mut().entry(topic.name.clone()).or_default().extend(counts);
         let id = PartitionId { topic_id: topic.id, partition: 0 };

@@ -14,11 +14,12 @@ use engine::shard::message::PartitionId;
 use super::features::Feature;
 use super::history::{History, RecordId};
 use super::topics::{ARCHIVE, Layout, QUEUE};
-use super::{consumers, disk_limit, operator, producers, share_consumer};
+use super::{consumers, disk_limit, operator, producers, registries, share_consumer};
 use crate::cluster::Cluster;
 use crate::connection::ConnectionLost;
 use crate::replicated::load::Clients;
 use crate::replicated::router::PartitionView;
+use crate::replicated::schemas::Ledger;
 use crate::replicated::{Router, ms, operations};
 
 // The special timestamps of ListOffsets.
@@ -56,6 +57,7 @@ pub(super) struct Workload {
     pub clients: Rc<Clients>,
     pub layout: Rc<Layout>,
     pub history: Rc<RefCell<History>>,
+    pub schemas: Rc<RefCell<Ledger>>,
     /// The number of clusters that were lost before this one.
     pub generation: u64,
     /// The true time at the start of this cluster, in milliseconds since the Unix epoch.
@@ -85,6 +87,7 @@ impl Workload {
         clients: &Rc<Clients>,
         layout: &Rc<Layout>,
         history: &Rc<RefCell<History>>,
+        schemas: &Rc<RefCell<Ledger>>,
         generation: u64,
     ) -> Rc<Workload> {
         let io = cluster.world.io(cluster.clients, 0);
@@ -95,6 +98,7 @@ impl Workload {
             clients: clients.clone(),
             layout: layout.clone(),
             history: history.clone(),
+            schemas: schemas.clone(),
             generation,
             phase: Cell::new(Phase::Setup),
             is_mirror: Cell::new(false),
@@ -132,6 +136,9 @@ impl Workload {
             if feature.is_none_or(|feature| self.has(feature)) {
                 self.spawn(name, Phase::Draining, move |it, router| consumers::consume(it, router, name));
             }
+        }
+        for name in ["first registry", "second registry"].into_iter().filter(|_| self.has(Feature::Schemas)) {
+            self.spawn(name, Phase::Stopping, registries::run);
         }
         if self.has(Feature::ShareGroup) {
             self.spawn(share_consumer::GROUP, Phase::Draining, share_consumer::consume);
@@ -200,7 +207,7 @@ impl Workload {
     /// dead-letter queue.
     pub(super) fn all_targets(&self, router: &Router) -> Vec<Target> {
         let mut history = self.history.borrow_mut();
-        let listed = router.metadata.iter().filter(|((topic, _), _)| !topic.starts_with("__") && topic != QUEUE);
+        let listed = router.metadata.iter().filter(|((topic, _), _)| !topic.starts_with('_') && topic != QUEUE);
         let images = || Vec::from_iter(self.cluster().brokers().iter().filter_map(|broker| broker.image()));
         let images = self.is_mirror.get().then(images);
         let targets = listed.filter_map(|((topic, partition), view)| {

@@ -1,0 +1,366 @@
+//! The broker's side of the schema registry: reads the topic `_schemas`, and appends to it on a condition.
+//!
+//! The rules G1 to G21 are in `engine/docs/schema-registry.md`. This module does not know the records of schemas.
+//! Only the leader of the topic's first partition serves them; any other broker names the leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Core;
+use crate::controller::placement::internal_replication_factor;
+use crate::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
+use crate::coordinator::CoordinatorKind;
+use crate::metadata::MetadataImage;
+use crate::metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
+use crate::metadata::image::Topic;
+use crate::metadata::mirrors::Phase;
+use crate::metadata::partitions::NO_EPOCH;
+use crate::protocol::{ApiError, ErrorCode};
+use crate::record::{Scratch, batches};
+use crate::shard::message::{ListOffset, LogEnd, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
+
+/// The topic that stores the schemas.
+pub const TOPIC: &str = "_schemas";
+/// The size after which a read returns no further batch.
+pub const PAGE_BYTES: usize = 256 << 10;
+/// The largest batch that is appended, and the most that a batch may decompress to.
+pub const MAX_BATCH_BYTES: usize = 2 << 20;
+/// The error of an append whose condition does not hold.
+pub const CONFLICT: ErrorCode = ErrorCode::InvalidUpdateVersion;
+
+/// How long a broker waits for metadata that the controller has committed.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The body of a CorelogSchemas request. The body of every response is a [`LogReply`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LogRequest {
+    /// Reads a page of batches.
+    Read(ReadPosition),
+    /// Appends the request's batch with `acks=all`, if the log still ends as a [`Page`] has described it (G9).
+    Append(AppendCondition),
+    /// Creates the topic, unless it exists (G7).
+    Create,
+    /// Lets Corelog write to a topic that another registry has written (G12).
+    TakeOver,
+    /// Waits until the broker has applied all committed metadata, including the ACLs.
+    SyncMetadata,
+}
+
+/// The place from which a reader continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadPosition {
+    /// The first offset to read.
+    pub offset: i64,
+    /// The leader epoch of the last batch that was read, or -1 (KIP-320).
+    pub last_epoch: i32,
+}
+
+impl ReadPosition {
+    /// The position of a reader that has read nothing.
+    pub const START: ReadPosition = ReadPosition { offset: 0, last_epoch: NO_EPOCH };
+}
+
+/// The end of the log, as one leader has reported it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppendCondition {
+    /// The topic's id, in its text form.
+    pub topic_id: String,
+    /// The leader's epoch.
+    pub leader_epoch: i32,
+    /// The high watermark.
+    pub offset: i64,
+}
+
+/// The events after which the topic may be missing records that were committed (G11).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Losses {
+    /// The instance id of the cluster.
+    pub cluster: String,
+    /// The leader epoch of the last unclean election, or -1.
+    pub unclean_epoch: i32,
+    /// When the topic's mirror failed over, in milliseconds since the Unix epoch, or 0.
+    pub failover_ms: i64,
+}
+
+/// The key of the record that a restore appends last. Other registries take it for their NOOP record.
+pub const RESTORE_KEY: &[u8] = br#"{"keytype":"NOOP","magic":0}  "#;
+
+/// The value of [`RESTORE_KEY`], as JSON.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RestoreMarker {
+    /// A number that is greater than in every earlier restore from the same store.
+    pub restores: i64,
+}
+
+/// The writer of the topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Writer {
+    /// Corelog's registry.
+    Corelog,
+    /// Another registry, or none.
+    Foreign,
+    /// A mirror.
+    Mirror,
+    /// A restore that has not written all records yet.
+    Restore,
+}
+
+/// Describes the batches in a response, and the topic at the time of the read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The end of the committed records.
+    pub end: AppendCondition,
+    /// True if the log does not continue the reader's position. The response then has no batches.
+    pub has_diverged: bool,
+    /// The first offset that the page could have had. It is greater than the requested one if the log starts later.
+    pub first_offset: i64,
+    /// The writer of the topic.
+    pub writer: Writer,
+    /// The events that may have removed committed records.
+    pub losses: Losses,
+    /// When a mirror last began to copy the topic, in milliseconds since the Unix epoch, or 0.
+    pub mirrored_since_ms: i64,
+    /// The topic's `delete.retention.ms`.
+    pub delete_retention_ms: i64,
+}
+
+/// The body of a CorelogSchemas response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LogReply {
+    /// The result of a read.
+    Page(Page),
+    /// The topic does not exist, as the controller has confirmed.
+    NoTopic,
+    /// The request must go to this broker. Nothing was done.
+    Redirect(i32),
+    /// The change is made.
+    Done,
+}
+
+fn stopping() -> ApiError {
+    ApiError::new(ErrorCode::RequestTimedOut, "The broker is shutting down.")
+}
+
+fn check(error: ErrorCode) -> Result<(), ApiError> {
+    match error {
+        ErrorCode::None => Ok(()),
+        error => Err(ApiError::new(error, format!("The leader of {TOPIC} returns {}.", error.name()))),
+    }
+}
+
+/// Performs `request`, and returns the reply with the batches that were read. `batch` is the batch to append.
+///
+/// # Errors
+/// [`CONFLICT`], or the error of the partition or the controller. After any other error of an append, the batch may
+/// still enter the log.
+pub async fn serve(core: &Core, request: LogRequest, batch: Bytes) -> Result<(LogReply, Vec<Bytes>), ApiError> {
+    match request {
+        LogRequest::Read(position) => return read(core, position).await,
+        LogRequest::Append(condition) => append(core, &condition, batch).await?,
+        LogRequest::Create => create(core).await?,
+        LogRequest::TakeOver => take_over(core).await?,
+        LogRequest::SyncMetadata => sync_metadata(core).await?,
+    }
+    Ok((LogReply::Done, Vec::new()))
+}
+
+async fn sync_metadata(core: &Core) -> Result<(), ApiError> {
+    if core.config().cluster.is_none() {
+        return Ok(());
+    }
+    let unconfirmed = || {
+        let reason = "The broker cannot confirm that its metadata is up to date. Check that a majority of the \
+                      controllers is running.";
+        ApiError::new(ErrorCode::RequestTimedOut, reason)
+    };
+    let reply = core.controller(ControllerRequest::DescribeQuorum).await;
+    let Some(ControllerReply::DescribeQuorum(Ok(Some(state)))) = reply else { return Err(unconfirmed()) };
+    let deadline = core.io().now() + METADATA_TIMEOUT;
+    while core.image().offset < state.committed {
+        if core.io().now() >= deadline {
+            return Err(unconfirmed());
+        }
+        core.io().sleep(METADATA_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+fn writer_of(image: &MetadataImage, topic: &Topic) -> Writer {
+    match topic_configs::registry_owner(&topic.configs) {
+        _ if !image.mirrors.is_writable(topic.id) => Writer::Mirror,
+        RegistryOwner::None => Writer::Foreign,
+        RegistryOwner::Corelog => Writer::Corelog,
+        RegistryOwner::Restore => Writer::Restore,
+    }
+}
+
+/// Reads a page. Its end is at least that of every append that was acknowledged before the call.
+pub(super) async fn read(core: &Core, position: ReadPosition) -> Result<(LogReply, Vec<Bytes>), ApiError> {
+    if core.image().topic(TOPIC).is_none() && !planted!(RegistryTrustsStaleMetadata) {
+        sync_metadata(core).await?;
+    }
+    let image = core.image();
+    let Some(topic) = image.topic(TOPIC) else { return Ok((LogReply::NoTopic, Vec::new())) };
+    let state = &topic.partitions[0];
+    if state.leader < 0 {
+        return Err(ApiError::new(ErrorCode::LeaderNotAvailable, format!("The topic {TOPIC} has no leader.")));
+    }
+    if state.leader != core.config().node_id {
+        return Ok((LogReply::Redirect(state.leader), Vec::new()));
+    }
+    let id = PartitionId { topic_id: topic.id, partition: 0 };
+    let shard = core.shard_of(id);
+    let current_leader_epoch = state.leader_epoch;
+    // Unlike a read below the end, this fails on a leader that may have been replaced.
+    let latest = ListOffset { id, current_leader_epoch, timestamp: -1, read_committed: false, allow_follower: false };
+    let Some(Reply::ListOffsets(listed)) = core.request(shard, Request::ListOffsets(vec![latest])).await else {
+        return Err(stopping());
+    };
+    check(listed[0].error)?;
+    let read_at = async |offset, last_fetched_epoch| {
+        let part = ReadFrom { current_leader_epoch, last_fetched_epoch, ..ReadFrom::new(id, offset, PAGE_BYTES) };
+        let read = Read { read_committed: false, max_bytes: PAGE_BYTES, min_one_batch: true, parts: vec![part] };
+        match core.request(shard, Request::Read(read)).await {
+            Some(Reply::Read(mut parts)) => Ok(parts.remove(0)),
+            _ => Err(stopping()),
+        }
+    };
+    let mut first_offset = position.offset;
+    // A mirrored partition would make a reader beyond its end wait.
+    let mut part = match position.offset > listed[0].offset {
+        true => ReadPart::rejected(ErrorCode::OffsetOutOfRange),
+        false => read_at(first_offset, position.last_epoch).await?,
+    };
+    if part.error == ErrorCode::OffsetOutOfRange && position.offset == 0 {
+        let earliest =
+            ListOffset { id, current_leader_epoch, timestamp: -2, read_committed: false, allow_follower: false };
+        let Some(Reply::ListOffsets(start)) = core.request(shard, Request::ListOffsets(vec![earliest])).await else {
+            return Err(stopping());
+        };
+        check(start[0].error)?;
+        first_offset = start[0].offset;
+        part = read_at(first_offset, NO_EPOCH).await?;
+    }
+    let has_diverged = part.diverging_epoch.is_some() || part.error == ErrorCode::OffsetOutOfRange;
+    if !has_diverged {
+        check(part.error)?;
+        let is_delayed = part.awaits_memory || part.loading_offset.is_some();
+        check(if is_delayed { ErrorCode::OffsetNotAvailable } else { ErrorCode::None })?;
+    }
+    let mirrored = image.mirrors.topics.get(&topic.id);
+    let failover_ms = match mirrored.map(|it| it.phase) {
+        Some(Phase::Sealed { is_failover: true, at_ms, .. }) => at_ms,
+        _ => 0,
+    };
+    let offset = part.high_watermark.max(listed[0].offset);
+    let config = TopicConfig::resolve(&topic.configs, &image.broker_values(&core.config().settings));
+    let page = Page {
+        end: AppendCondition { topic_id: topic.id.to_string(), leader_epoch: current_leader_epoch, offset },
+        has_diverged,
+        first_offset,
+        writer: writer_of(&image, topic),
+        losses: Losses { cluster: image.instance_id.clone(), unclean_epoch: state.unclean_epoch, failover_ms },
+        mirrored_since_ms: mirrored.map_or(0, |it| it.since_ms),
+        delete_retention_ms: config.delete_retention_ms,
+    };
+    Ok((LogReply::Page(page), if has_diverged { Vec::new() } else { part.records }))
+}
+
+/// Passes the offset, key and value of each data record of `page` to `visit`, and advances `position` past the page.
+/// May take milliseconds, because it decompresses.
+///
+/// # Errors
+/// A message if a batch is corrupt or too large. The batches before it have been visited and passed.
+pub fn for_each_record(
+    page: &Page,
+    bytes: &[u8],
+    position: &mut ReadPosition,
+    mut visit: impl FnMut(i64, Option<&[u8]>, Option<&[u8]>),
+) -> Result<(), String> {
+    let mut scratch = Scratch::new();
+    let mut plain = Vec::new();
+    position.offset = position.offset.max(page.first_offset);
+    for batch in batches(bytes) {
+        let first = position.offset;
+        let unreadable = |reason: String| format!("The batch at offset {first} of {TOPIC} cannot be read: {reason}");
+        let batch = batch.map_err(|error| unreadable(error.to_string()))?;
+        if !batch.attributes().is_control() {
+            let records = batch.records(&mut scratch, &mut plain, MAX_BATCH_BYTES);
+            for record in records.map_err(|error| unreadable(error.to_string()))? {
+                let record = record.map_err(|error| unreadable(error.to_string()))?;
+                let offset = batch.base_offset().saturating_add(record.offset_delta.into());
+                if offset >= first {
+                    visit(offset, record.key, record.value);
+                }
+            }
+        }
+        *position =
+            ReadPosition { offset: first.max(batch.last_offset() + 1), last_epoch: batch.partition_leader_epoch() };
+    }
+    Ok(())
+}
+
+pub(super) async fn append(core: &Core, condition: &AppendCondition, batch: Bytes) -> Result<(), ApiError> {
+    let image = core.image();
+    let Some(topic) = image.topic(TOPIC).filter(|topic| topic.id.to_string() == condition.topic_id) else {
+        return check(CONFLICT);
+    };
+    if batch.len() > MAX_BATCH_BYTES {
+        return check(ErrorCode::MessageTooLarge);
+    }
+    let id = PartitionId { topic_id: topic.id, partition: 0 };
+    let end = LogEnd { leader_epoch: condition.leader_epoch, offset: condition.offset };
+    match core.request(core.shard_of(id), Request::AppendAt(id, batch, end)).await {
+        Some(Reply::Append(error)) => check(error),
+        _ => Err(stopping()),
+    }
+}
+
+/// Returns the configs that the topic needs while Corelog writes it.
+fn required_configs() -> [(String, Option<String>); 5] {
+    [
+        (REGISTRY_OWNER, RegistryOwner::Corelog.name().to_owned()),
+        ("cleanup.policy", "compact".to_owned()),
+        ("max.message.bytes", MAX_BATCH_BYTES.to_string()),
+        ("message.timestamp.type", "LogAppendTime".to_owned()),
+        ("unclean.leader.election.enable", "false".to_owned()),
+    ]
+    .map(|(name, value)| (name.to_owned(), Some(value)))
+}
+
+async fn create(core: &Core) -> Result<(), ApiError> {
+    let replicas = internal_replication_factor(&core.image(), &core.config().settings, CoordinatorKind::Group);
+    let topic = NewTopic {
+        name: TOPIC.to_owned(),
+        partitions: 1,
+        replication_factor: replicas as i16,
+        assignments: Vec::new(),
+        configs: required_configs().into(),
+    };
+    let request = ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false };
+    let Some(ControllerReply::CreateTopics(created)) = core.controller(request).await else { return Err(stopping()) };
+    match created.into_iter().find_map(|created| created.result.err()) {
+        Some(error) if error.error != ErrorCode::TopicAlreadyExists => Err(error),
+        _ => Ok(()),
+    }
+}
+
+async fn take_over(core: &Core) -> Result<(), ApiError> {
+    set_configs(core, required_configs().into()).await
+}
+
+/// Sets configs of the topic. A config without a value is removed.
+pub(super) async fn set_configs(core: &Core, configs: Vec<(String, Option<String>)>) -> Result<(), ApiError> {
+    let change = |(name, value): (_, Option<_>)| ConfigChange { name, operation: value.is_none().into(), value };
+    let resources = vec![(ConfigResource::Topic(TOPIC.to_owned()), configs.into_iter().map(change).collect())];
+    match core.controller(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false }).await {
+        Some(ControllerReply::AlterConfigs(results)) => results.into_iter().try_for_each(|(_, result)| result),
+        _ => Err(stopping()),
+    }
+}

@@ -1,0 +1,369 @@
+//! Tests of the rules, against a log in memory.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::metadata::acls::Operation;
+use engine::node::schema_log::{AppendCondition, CONFLICT, LogReply, LogRequest, Losses, Page, RESTORE_KEY, Writer};
+use engine::protocol::{ApiError, ErrorCode};
+use engine::record::{BatchBuilder, Scratch, batches};
+use futures_lite::future::block_on;
+use schemas::{Analysis, Format, Incompatibility, Source};
+use serde_json::{Value, json};
+
+use crate::records::{COUNTER_KEY, Key, Record, Setting};
+use crate::*;
+
+/// One node, its log, and parsers for which a schema is a set of letters. A reader must have the writer's letters.
+struct Node {
+    /// `None` for a record that compaction has removed.
+    log: RefCell<Vec<Option<Record>>>,
+    losses: RefCell<Losses>,
+    follower: RefCell<Follower>,
+    /// True if the response to the next append is lost.
+    loses_response: Cell<bool>,
+    max_bytes: Cell<usize>,
+}
+
+impl Brokers for Node {
+    async fn call(&self, _: Option<i32>, request: &LogRequest, batch: &[u8]) -> Result<(LogReply, Vec<u8>), ApiError> {
+        let mut log = self.log.borrow_mut();
+        let end = AppendCondition { topic_id: "id".to_owned(), leader_epoch: 0, offset: log.len() as i64 };
+        match request {
+            LogRequest::Read(position) => {
+                let remaining = (0..).zip(log.iter()).skip(position.offset as usize);
+                let encode = |(offset, record): (i64, &Option<Record>)| {
+                    let (key, value) = record.as_ref()?;
+                    let mut batch = BatchBuilder::new().base_offset(offset);
+                    batch.append(0, Some(key), value.as_deref(), &[]);
+                    Some(batch.finish())
+                };
+                let page = Page {
+                    has_diverged: position.offset > end.offset,
+                    end,
+                    first_offset: position.offset,
+                    writer: Writer::Corelog,
+                    losses: self.losses.borrow().clone(),
+                    mirrored_since_ms: 0,
+                    delete_retention_ms: i64::MAX,
+                };
+                Ok((LogReply::Page(page), remaining.filter_map(encode).flatten().collect()))
+            }
+            LogRequest::Append(condition) if *condition == end => {
+                let mut plain = Vec::new();
+                let batch = batches(batch).next().expect("one batch").expect("a valid batch");
+                for record in batch.records(&mut Scratch::new(), &mut plain, 0).expect("no compression").flatten() {
+                    log.push(Some((record.key.expect("a key").to_vec(), record.value.map(<[u8]>::to_vec))));
+                }
+                match self.loses_response.take() {
+                    true => Err(ApiError::new(ErrorCode::NetworkException, "lost")),
+                    false => Ok((LogReply::Done, Vec::new())),
+                }
+            }
+            _ => Err(ApiError::new(CONFLICT, "conflict")),
+        }
+    }
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+impl Publisher for Node {
+    fn publish(&self, _: Option<Arc<View>>) {}
+
+    fn charge(&self, _: usize) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl Store for Node {
+    fn last_view(&self) -> Option<Arc<View>> {
+        None
+    }
+
+    async fn catch_up(&self) -> Result<Arc<View>, Error> {
+        let mut follower = self.follower.take();
+        let view = follower.catch_up(self, self).await;
+        self.follower.replace(follower);
+        view
+    }
+
+    async fn take_turn(&self) -> Result<impl Sized, Error> {
+        Ok(())
+    }
+
+    async fn pause(&self) -> bool {
+        false
+    }
+
+    fn wall_clock_ms(&self) -> i64 {
+        0
+    }
+}
+
+impl Permissions for Node {
+    fn allows(&self, _: Operation, _: Scope<'_>) -> bool {
+        true
+    }
+
+    fn audit_denial(&self, _: Operation, _: Scope<'_>) {}
+}
+
+impl Parsers for Node {
+    fn analyze(&self, _: Format, source: &Source) -> Result<Analysis, ParseError> {
+        if source.text.contains('!') {
+            return Err(ParseError::Invalid("a mark".to_owned()));
+        }
+        let text = source.text.replace(' ', "");
+        let mut fingerprint = [0; 32];
+        fingerprint.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+        Ok(Analysis { texts: [text.clone(), text], fingerprints: [fingerprint; 2] })
+    }
+
+    fn compare(&self, _: Format, reader: &Source, writer: &Source) -> Result<Vec<Incompatibility>, ParseError> {
+        let missing = writer.text.chars().filter(|letter| !reader.text.contains(*letter));
+        Ok(missing.map(|it| Incompatibility { rule: "MISSING".into(), path: it.into(), message: ".".into() }).collect())
+    }
+
+    fn serialize(&self, source: &Source) -> Result<String, ParseError> {
+        Ok(String::from_iter(source.references.iter().map(|it| it.text.as_str())))
+    }
+
+    fn reserve(&self, _: usize) -> Result<(), ParseError> {
+        Ok(())
+    }
+
+    fn has_spare_time(&self) -> bool {
+        true
+    }
+}
+
+impl Node {
+    fn new() -> Node {
+        let losses = Losses { cluster: "a".to_owned(), unclean_epoch: -1, failover_ms: 0 };
+        Node {
+            log: RefCell::default(),
+            losses: RefCell::new(losses),
+            follower: RefCell::default(),
+            loses_response: Cell::new(false),
+            max_bytes: Cell::new(usize::MAX / 2),
+        }
+    }
+
+    /// Returns the body of the response, or the error code. `request` is a method and a path.
+    fn send(&self, request: &str, body: Value) -> Result<Value, u32> {
+        let (method, target) = request.split_once(' ').expect("a method and a path");
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let session = Session::new(self, self, "", self.max_bytes.get());
+        let reply = block_on(async {
+            match Request::parse(method, path, query, body.to_string().as_bytes())? {
+                Request::Query(query) => session.answer(&*view_for(self, self, &query).await?, &query),
+                Request::Change(change) => session.change(self, &change).await.map(|outcome| outcome.reply),
+            }
+        });
+        reply.map(|reply| serde_json::to_value(reply).expect("JSON")).map_err(|error| error.error_code)
+    }
+
+    fn call(&self, request: &str) -> Result<Value, u32> {
+        self.send(request, Value::Null)
+    }
+
+    fn post(&self, subject: &str, body: Value) -> Result<i64, u32> {
+        self.send(&format!("POST /subjects/{subject}/versions"), body).map(|it| it["id"].as_i64().expect("an id"))
+    }
+
+    fn register(&self, subject: &str, text: &str) -> Result<i64, u32> {
+        self.post(subject, json!({ "schema": text }))
+    }
+
+    fn write(&self, key: &str, value: Option<Value>) {
+        self.log.borrow_mut().push(Some((key.into(), value.map(|it| it.to_string().into()))));
+    }
+
+    /// Keeps only the last record of each key, and no tombstone but the log's last record. Then restarts.
+    fn compact_and_restart(&self) {
+        let mut log = self.log.borrow_mut();
+        let mut seen = std::collections::BTreeSet::new();
+        for (index, slot) in log.iter_mut().rev().enumerate() {
+            slot.take_if(|(key, value)| !seen.insert(key.clone()) || value.is_none() && index > 0);
+        }
+        self.follower.take();
+    }
+
+    fn bytes(&self) -> usize {
+        block_on(self.catch_up()).expect("the log is readable").state.bytes
+    }
+}
+
+#[test]
+fn the_keys_have_the_bytes_of_confluents_registry() {
+    for (key, bytes) in [
+        (Key::Version("s".into(), 2), r#"{"keytype":"SCHEMA","subject":"s","version":2,"magic":1}"#),
+        (Key::Setting(Setting::Config, None), r#"{"keytype":"CONFIG","magic":0}"#),
+        (Key::Setting(Setting::Mode, Some("é/\"".into())), r#"{"keytype":"MODE","subject":"é/\"","magic":0}"#),
+        (Key::DeleteSubject("s".into()), r#"{"keytype":"DELETE_SUBJECT","subject":"s","magic":0}"#),
+    ] {
+        assert_eq!(key.to_bytes(), bytes.as_bytes());
+        assert_eq!(Key::parse(bytes.as_bytes()), Some(key));
+    }
+    assert_eq!(Key::parse(COUNTER_KEY), Some(Key::Noop));
+    assert_ne!(Key::Noop.to_bytes(), COUNTER_KEY);
+}
+
+#[test]
+fn each_level_compares_its_versions_in_its_direction() {
+    for (level, accepted) in [
+        ("NONE", "ab bc abc bcd b"),
+        ("BACKWARD", "bc abc bcd"),
+        ("BACKWARD_TRANSITIVE", "abc"),
+        ("FORWARD", "bc b"),
+        ("FORWARD_TRANSITIVE", "b"),
+        ("FULL", "bc"),
+        ("FULL_TRANSITIVE", ""),
+    ] {
+        let node = Node::new();
+        node.send("PUT /config", json!({ "compatibility": "none" })).unwrap();
+        assert_eq!(["zz", "ab", "bc"].map(|text| node.register("s", text)), [Ok(1), Ok(2), Ok(3)]);
+        node.call("DELETE /subjects/s/versions/1").unwrap();
+        node.send("PUT /config/s", json!({ "compatibility": level })).unwrap();
+        let check = |text: &&str| node.send("POST /compatibility/subjects/s/versions", json!({ "schema": text }));
+        let passed =
+            ["ab", "bc", "abc", "bcd", "b"].into_iter().filter(|it| check(it).unwrap()["is_compatible"] == true);
+        assert_eq!(Vec::from_iter(passed).join(" "), accepted, "{level}");
+        assert_eq!(node.register("s", "x").is_ok(), level == "NONE");
+    }
+}
+
+#[test]
+fn equal_schemas_share_an_id_and_metadata_is_inherited() {
+    let node = Node::new();
+    assert_eq!([node.register("s", "a"), node.register("s", " a "), node.register("t", "a ")], [Ok(1); 3]);
+    assert_eq!(node.register("s", "a!"), Err(42201));
+    let metadata = json!({ "properties": { "owner": "ada" } });
+    assert_eq!(node.post("s", json!({ "metadata": metadata })), Ok(2));
+    assert_eq!([node.register("s", "a"), node.register("s", "ab")], [Ok(2), Ok(3)]);
+    let found = node.call("GET /subjects/s/metadata?&key=owner&value=ada").unwrap();
+    assert_eq!([&found["version"], &found["metadata"]], [&json!(3), &metadata]);
+    assert_eq!(node.post("s", json!({ "schema": "abc", "ruleSet": { "domainRules": [{}] } })), Err(42210));
+    assert_eq!(node.register(":.context:s", "a"), Err(42208));
+    assert_eq!(node.send("PUT /config/s", json!({ "alias": "t" })), Err(42203));
+}
+
+#[test]
+fn deletions_respect_references_and_free_all_memory() {
+    let node = Node::new();
+    let refer = |text, subject| json!({ "schemaType": "PROTOBUF", "schema": text, "references": [{ "name": subject, "subject": subject, "version": -1 }] });
+    node.register("base", "a").unwrap();
+    assert_eq!(node.post("middle", refer("b", "missing")), Err(42201));
+    node.post("middle", refer("b", "base")).unwrap();
+    node.post("top", refer("c", "middle")).unwrap();
+    node.send("PUT /config/top", json!({ "compatibility": "FULL" })).unwrap();
+    assert_eq!(node.call("GET /schemas/ids/3?format=serialized").unwrap()["schema"], "ab");
+    assert_eq!(node.call("GET /subjects/base/versions/1/referencedby"), Ok(json!([2])));
+    assert_eq!(node.call("DELETE /subjects/middle"), Err(42206));
+    assert_eq!(node.call("DELETE /subjects/top?permanent=True"), Err(40405));
+    for subject in ["top", "middle", "base"] {
+        assert_eq!(node.call(&format!("DELETE /subjects/{subject}")), Ok(json!([1])));
+    }
+    node.compact_and_restart();
+    assert_eq!(node.call("GET /subjects"), Ok(json!([])));
+    assert_eq!(node.call("GET /schemas/ids/3").unwrap()["schema"], "c");
+    assert_eq!(node.call("DELETE /subjects/top"), Err(40404));
+    assert_eq!(node.call("DELETE /subjects/base/versions/1?permanent=true"), Err(42206));
+    node.max_bytes.set(0);
+    assert_eq!(node.register("other", "d"), Err(42205));
+    for subject in ["top", "middle", "base"] {
+        node.call(&format!("DELETE /subjects/{subject}?permanent=true")).unwrap();
+    }
+    assert_eq!(node.bytes(), 0);
+    node.compact_and_restart();
+    node.max_bytes.set(1 << 20);
+    assert_eq!(node.register("top", "c"), Ok(4));
+    assert_eq!(node.call("GET /subjects/top/versions"), Ok(json!([1])));
+}
+
+#[test]
+fn a_subject_with_many_versions_is_deleted_in_several_batches() {
+    let node = Node::new();
+    let subject = "s".repeat(1000);
+    for version in 1..=600 {
+        let key = String::from_utf8(Key::Version(subject.as_str().into(), version).to_bytes()).unwrap();
+        node.write(&key, Some(json!({ "id": 1, "schema": "a", "deleted": true })));
+    }
+    let deleted = node.call(&format!("DELETE /subjects/{subject}?permanent=true")).unwrap();
+    assert_eq!((deleted.as_array().unwrap().len(), node.bytes()), (600, 0));
+    assert_eq!(node.log.borrow().iter().flatten().filter(|(key, _)| key == COUNTER_KEY).count(), 3);
+}
+
+#[test]
+fn a_change_recognizes_its_batch_after_a_lost_response() {
+    let node = Node::new();
+    node.register("s", "a").unwrap();
+    node.loses_response.set(true);
+    assert_eq!(node.call("DELETE /subjects/s"), Ok(json!([1])));
+}
+
+#[test]
+fn an_import_keeps_ids_and_versions_but_overwrites_nothing() {
+    let node = Node::new();
+    let import = |text, id, version| node.post("s", json!({ "schema": text, "id": id, "version": version }));
+    node.register("s", "a").unwrap();
+    assert_eq!(import("b", 50, 7), Err(42205));
+    assert_eq!(node.send("PUT /mode/s", json!({ "mode": "IMPORT" })), Err(42205));
+    node.send("PUT /mode/s?force=true", json!({ "mode": "IMPORT" })).unwrap();
+    assert_eq!([import("b!", 50, 7), import("b!", 50, 7), import("a ", 1, 9)], [Ok(50), Ok(50), Ok(1)]);
+    assert_eq!([import("c", 50, 8), import("c", 51, 7), node.register("s", "ab")], [Err(42205); 3]);
+    node.send("PUT /mode/s", json!({ "mode": "READONLY" })).unwrap();
+    assert_eq!(
+        [node.register("s", "a"), node.register("s", "ab"), node.register("t", "b")],
+        [Ok(1), Err(42205), Ok(51)]
+    );
+    assert_eq!(node.call("GET /subjects/s/versions"), Ok(json!([1, 7, 9])));
+}
+
+#[test]
+fn foreign_records_are_kept_skipped_or_overwritten_in_their_spelling() {
+    let node = Node::new();
+    let key = |subject| format!(r#"{{"subject": "{subject}", "version": 1, "magic": 1, "keytype": "SCHEMA"}}"#);
+    node.write(&key("s"), Some(json!({ "id": 5, "schema": "a", "extra": [1] })));
+    node.write(&key("conflict"), Some(json!({ "id": 5, "schema": "b" })));
+    node.write(&key(":.other:s"), Some(json!({ "id": 5, "schema": "c" })));
+    node.write(&key("malformed"), Some(json!({ "id": "six", "schema": "c" })));
+    node.write(&key("rules"), Some(json!({ "id": 6, "schema": "a", "ruleSet": { "domainRules": [{ "name": "x" }] } })));
+    assert_eq!(node.call("GET /corelog/status").unwrap()["skipped_records"], 3);
+    assert_eq!(node.call("GET /schemas/ids/6").unwrap()["ruleSet"]["domainRules"][0]["name"], "x");
+    assert_eq!([node.register("rules", "a"), node.register("rules", "ab")], [Ok(6), Err(42205)]);
+
+    node.call("DELETE /subjects/s/versions/1").unwrap();
+    let has_extra = |(_, value): &&Record| value.as_ref().is_some_and(|it| it.windows(5).any(|it| it == b"extra"));
+    assert_eq!(node.log.borrow().iter().flatten().filter(has_extra).count(), 2);
+    node.call("DELETE /subjects/s/versions/1?permanent=true").unwrap();
+    node.compact_and_restart();
+    assert_eq!(node.call("GET /subjects/s/versions?deleted=true"), Err(40401));
+}
+
+#[test]
+fn no_id_is_reused_after_repeated_losses() {
+    let node = Node::new();
+    node.register("s", "a").unwrap();
+    let kept = node.log.borrow().len();
+    let mut highest = node.register("lost", "b").unwrap();
+    let losses: [fn(&Node); 5] = [
+        |node| node.losses.borrow_mut().unclean_epoch = 1,
+        |node| node.losses.borrow_mut().unclean_epoch = 2,
+        |node| node.losses.borrow_mut().failover_ms = 5,
+        |node| node.write(str::from_utf8(RESTORE_KEY).unwrap(), Some(json!({ "restores": 1 }))),
+        // A mirror's leader epochs begin at about a million.
+        |node| node.losses.borrow_mut().unclean_epoch = 1 << 20,
+    ];
+    for lose in losses {
+        node.log.borrow_mut().truncate(kept);
+        lose(&node);
+        let id = node.register("lost", "c").unwrap();
+        assert!((highest + 1000..highest + 2_000_000).contains(&id), "{id} after {highest}");
+        highest = node.register("lost", "cd").unwrap();
+        assert_eq!(highest, id + 1);
+    }
+}

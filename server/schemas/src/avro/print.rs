@@ -1,0 +1,226 @@
+//! Prints a schema with the attribute order and the short forms of Avro's Java library. Confluent's registry serves
+//! that form, and some clients compare it as text.
+
+use std::collections::BTreeSet;
+
+use super::graph::{Field, Graph, Kind, Named, Node, NodeId, full_name, split_name};
+use super::json::{Json, push_key, push_separator, push_string};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Style {
+    /// Keeps every order, and the digits of numbers.
+    Original,
+    /// Sorts aliases, properties, and the members of objects in properties and defaults.
+    Normalized,
+    /// Sorts properties and members, and gives each number one spelling.
+    Identity { sorts_aliases: bool },
+}
+
+const CANONICAL: Style = Style::Identity { sorts_aliases: true };
+
+pub(super) fn print(graph: &Graph, style: Style) -> String {
+    let mut printer = Printer { graph, style, defined: BTreeSet::new(), out: String::new() };
+    printer.node(graph.root, "");
+    printer.out
+}
+
+/// Returns a text that is equal for equal sets of properties.
+pub(super) fn canonical_members(members: &[(String, Json)]) -> String {
+    let mut out = String::new();
+    push_members(&mut out, members, CANONICAL);
+    out
+}
+
+/// Returns a text that is equal for equal defaults. Java reprints the default `"1.5"` of a `double` as a number.
+pub(super) fn canonical_default(graph: &Graph, field: &Field) -> Option<String> {
+    let mut out = String::new();
+    match (&graph[field.node].kind, field.default.as_ref()?) {
+        (Kind::Float | Kind::Double, Json::String(text)) if text.parse::<f64>().is_ok() => {
+            out = canonical_number(text);
+        }
+        (_, default) => push_json(&mut out, default, CANONICAL),
+    }
+    Some(out)
+}
+
+/// Other registries keep an integer exactly, and pass any other number through a `double`: `1.50` becomes `1.5`.
+fn canonical_number(digits: &str) -> String {
+    let is_integer = digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    match digits.parse::<f64>() {
+        Ok(number) if number.fract() == 0.0 && number.abs() < 1e15 => (number as i64).to_string(),
+        Ok(number) if !is_integer => format!("{number:e}"),
+        _ => digits.to_owned(),
+    }
+}
+
+fn push_json(out: &mut String, json: &Json, style: Style) {
+    match json {
+        Json::Null => out.push_str("null"),
+        Json::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
+        Json::Number(digits) if matches!(style, Style::Identity { .. }) => out.push_str(&canonical_number(digits)),
+        Json::Number(digits) => out.push_str(digits),
+        Json::String(text) => push_string(out, text),
+        Json::Array(items) => {
+            out.push('[');
+            for item in items {
+                push_separator(out);
+                push_json(out, item, style);
+            }
+            out.push(']');
+        }
+        Json::Object(members) => {
+            out.push('{');
+            push_members(out, members, style);
+            out.push('}');
+        }
+    }
+}
+
+fn push_members(out: &mut String, members: &[(String, Json)], style: Style) {
+    let mut members: Vec<_> = members.iter().collect();
+    if style != Style::Original {
+        members.sort_by_key(|(key, _)| key);
+    }
+    for (key, value) in members {
+        push_key(out, key);
+        push_json(out, value, style);
+    }
+}
+
+struct Printer<'a> {
+    graph: &'a Graph,
+    style: Style,
+    /// The named types whose definition has begun in `out`.
+    defined: BTreeSet<NodeId>,
+    out: String,
+}
+
+impl Printer<'_> {
+    fn node(&mut self, id: NodeId, namespace: &str) {
+        let node = &self.graph[id];
+        match (&node.kind, &node.named) {
+            (_, Some(named)) if id < self.graph.first_own || !self.defined.insert(id) => {
+                self.reference(&named.name, namespace);
+            }
+            (_, Some(named)) => self.definition(node, named, namespace),
+            (Kind::Union(branches), None) => {
+                self.out.push('[');
+                for branch in branches {
+                    push_separator(&mut self.out);
+                    self.node(*branch, namespace);
+                }
+                self.out.push(']');
+            }
+            (Kind::Array(inner) | Kind::Map(inner), None) => {
+                self.begin_object("type", node.kind.keyword());
+                push_key(&mut self.out, if matches!(node.kind, Kind::Array(_)) { "items" } else { "values" });
+                self.node(*inner, namespace);
+                self.end_object(&node.properties);
+            }
+            (primitive, None) if node.properties.is_empty() => push_string(&mut self.out, primitive.keyword()),
+            (primitive, None) => {
+                self.begin_object("type", primitive.keyword());
+                self.end_object(&node.properties);
+            }
+        }
+    }
+
+    /// Prints the shortest name that finds the type from within `enclosing_namespace`.
+    fn reference(&mut self, name: &str, enclosing_namespace: &str) {
+        let (namespace, simple) = split_name(name);
+        let is_keyword =
+            Kind::primitive(simple).is_some() || ["record", "enum", "array", "map", "union", "fixed"].contains(&simple);
+        if namespace == enclosing_namespace && !is_keyword {
+            push_string(&mut self.out, simple);
+            return;
+        }
+        let nearer = full_name(name, enclosing_namespace);
+        let is_hidden = nearer != name && self.graph.names.contains_key(&nearer);
+        push_string(&mut self.out, &if is_hidden { format!(".{name}") } else { name.to_owned() });
+    }
+
+    fn definition(&mut self, node: &Node, named: &Named, enclosing_namespace: &str) {
+        let (namespace, simple) = split_name(&named.name);
+        let is_error = matches!(&node.kind, Kind::Record(record) if record.is_error);
+        self.begin_object("type", if is_error { "error" } else { node.kind.keyword() });
+        self.attribute("name", Some(simple));
+        self.attribute("namespace", (namespace != enclosing_namespace).then_some(namespace));
+        self.attribute("doc", named.doc.as_deref());
+        match &node.kind {
+            Kind::Record(record) => {
+                self.out.push_str(",\"fields\":[");
+                for field in &record.fields {
+                    push_separator(&mut self.out);
+                    self.field(field, namespace);
+                }
+                self.out.push(']');
+            }
+            Kind::Enum(enumeration) => {
+                self.strings("symbols", &enumeration.symbols);
+                self.attribute("default", enumeration.default.as_deref());
+            }
+            Kind::Fixed(size) => self.out.push_str(&format!(",\"size\":{size}")),
+            _ => {}
+        }
+        push_members(&mut self.out, &node.properties, self.style);
+        let relative = |alias: &String| match split_name(alias) {
+            (alias_namespace, simple) if alias_namespace == namespace => simple.to_owned(),
+            (alias_namespace, simple) => format!("{alias_namespace}.{simple}"),
+        };
+        self.aliases(named.aliases.iter().map(relative).collect());
+        self.out.push('}');
+    }
+
+    fn field(&mut self, field: &Field, namespace: &str) {
+        self.begin_object("name", &field.name);
+        push_key(&mut self.out, "type");
+        self.node(field.node, namespace);
+        self.attribute("doc", field.doc.as_deref());
+        if let Some(default) = &field.default {
+            push_key(&mut self.out, "default");
+            match self.style {
+                Style::Identity { .. } => self.out.extend(canonical_default(self.graph, field)),
+                style => push_json(&mut self.out, default, style),
+            }
+        }
+        self.attribute("order", field.order);
+        self.aliases(field.aliases.clone());
+        self.end_object(&field.properties);
+    }
+
+    fn begin_object(&mut self, key: &str, value: &str) {
+        self.out.push('{');
+        self.attribute(key, Some(value));
+    }
+
+    fn end_object(&mut self, properties: &[(String, Json)]) {
+        push_members(&mut self.out, properties, self.style);
+        self.out.push('}');
+    }
+
+    fn attribute(&mut self, key: &str, value: Option<&str>) {
+        if let Some(value) = value {
+            push_key(&mut self.out, key);
+            push_string(&mut self.out, value);
+        }
+    }
+
+    fn aliases(&mut self, mut aliases: Vec<String>) {
+        if matches!(self.style, Style::Normalized | Style::Identity { sorts_aliases: true }) {
+            aliases.sort();
+        }
+        if !aliases.is_empty() {
+            self.strings("aliases", &aliases);
+        }
+    }
+
+    fn strings(&mut self, key: &str, values: &[String]) {
+        push_key(&mut self.out, key);
+        self.out.push('[');
+        for value in values {
+            push_separator(&mut self.out);
+            push_string(&mut self.out, value);
+        }
+        self.out.push(']');
+    }
+}

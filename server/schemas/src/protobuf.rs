@@ -1,0 +1,114 @@
+//! Protobuf schemas, in the syntaxes proto2 and proto3.
+//!
+//! A schema is one file. A client sends it as `.proto` text or as a `FileDescriptorProto` in base64. A record names
+//! its message by position in that file (the *message indexes*), so no form of a schema ever reorders messages.
+
+mod builtin;
+mod compatibility;
+mod decode;
+mod encode;
+mod field;
+mod indexes;
+mod load;
+mod options;
+mod print;
+#[cfg(test)]
+mod tests;
+mod validate;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use prost_reflect::{FileDescriptor, MessageDescriptor};
+
+use self::load::{Import, Loader};
+use crate::{Error, Incompatibility, Schema, Source};
+
+/// One Protobuf file, with every file that it imports.
+///
+/// Comments are not part of its identity, because the descriptors that clients generate have none.
+#[derive(Clone, Debug)]
+pub struct ProtobufSchema {
+    file: FileDescriptor,
+    /// The imports as declared. The list in `file` differs: it also has the files that these import publicly.
+    imports: Vec<Import>,
+    /// The text that the client sent, with its comments, or the printed form of the descriptor that it sent.
+    text: String,
+}
+
+impl ProtobufSchema {
+    /// The schema as a `FileDescriptorProto` in base64, for `format=serialized`.
+    /// Type names are fully qualified, every field has its JSON name, and the file is named `default`.
+    pub fn serialized(&self) -> String {
+        BASE64_STANDARD.encode(load::serialize(&self.file, &self.imports))
+    }
+}
+
+impl Schema for ProtobufSchema {
+    fn parse(source: &Source) -> Result<Self, Error> {
+        if source.text.trim().is_empty() {
+            return Err(Error("the schema is empty; expected .proto text or a file descriptor in base64".to_owned()));
+        }
+        let mut loader = Loader::new(&source.references);
+        let (file, imports) = loader.load_schema(&source.text)?;
+        if !load::is_descriptor(&source.text) {
+            return Ok(Self { file, imports, text: source.text.clone() });
+        }
+        // A descriptor can express more than text can, and a registry stores the text.
+        let invalid = |reason: &str| Error(format!("the file descriptor has no equivalent .proto text: {reason}"));
+        let text = print::text(&file, &imports, false);
+        let identity = print::identity(&file, &imports, false);
+        let (file, imports) = loader.load_schema(&text).map_err(|error| invalid(&error.0))?;
+        if print::identity(&file, &imports, false) != identity {
+            return Err(invalid("expected a descriptor that a Protobuf compiler generated"));
+        }
+        Ok(Self { file, imports, text })
+    }
+
+    fn text(&self, normalize: bool) -> String {
+        if normalize { print::text(&self.file, &self.imports, true) } else { self.text.clone() }
+    }
+
+    fn identity(&self, normalize: bool) -> Vec<u8> {
+        print::identity(&self.file, &self.imports, normalize).into_bytes()
+    }
+
+    fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {
+        compatibility::compare(&self.file, &writer.file)
+    }
+
+    fn decode(&self, mut data: &[u8]) -> Result<String, Error> {
+        let message = indexes::read(&self.file, &mut data)?;
+        decode::to_json(message, data)
+    }
+
+    fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Error> {
+        let message = match message {
+            Some(name) => find_message(&self.file, name)?,
+            None => self.file.messages().next().ok_or_else(|| Error("the schema declares no message".to_owned()))?,
+        };
+        let mut data = indexes::write(&message);
+        data.extend(encode::from_json(&message, json)?);
+        Ok(data)
+    }
+}
+
+/// The name of a message without its package: `Order.Line`.
+fn local_name(message: &MessageDescriptor) -> &str {
+    let name = message.full_name();
+    name.strip_prefix(message.package_name()).unwrap_or(name).trim_start_matches('.')
+}
+
+/// The messages of `file` at every depth, without the entry types of maps.
+fn declared_messages(file: &FileDescriptor) -> impl Iterator<Item = MessageDescriptor> {
+    file.parent_pool().all_messages().filter(|it| it.parent_file() == *file && !it.is_map_entry())
+}
+
+/// Finds a message of `file` by its name, with or without the package.
+fn find_message(file: &FileDescriptor, name: &str) -> Result<MessageDescriptor, Error> {
+    let name = name.trim_start_matches('.');
+    let exact = declared_messages(file).find(|it| it.full_name() == name);
+    exact.or_else(|| declared_messages(file).find(|it| local_name(it) == name)).ok_or_else(|| {
+        let names: Vec<_> = declared_messages(file).take(20).map(|it| it.full_name().to_owned()).collect();
+        Error(format!("the schema has no message {name}; its messages include: {}", names.join(", ")))
+    })
+}

@@ -18,7 +18,8 @@ use crate::metadata::image::Topic;
 use crate::metadata::mirrors::Phase;
 use crate::metadata::partitions::NO_EPOCH;
 use crate::protocol::{ApiError, ErrorCode};
-use crate::record::{Scratch, batches};
+use crate::record::{BatchBuilder, Scratch, batches};
+use crate::remote::backup::Position;
 use crate::shard::message::{ListOffset, LogEnd, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
 
 /// The topic that stores the schemas.
@@ -323,12 +324,15 @@ pub(super) async fn append(core: &Core, condition: &AppendCondition, batch: Byte
 }
 
 /// Returns the configs that the topic needs while Corelog writes it.
-fn required_configs() -> [(String, Option<String>); 5] {
+fn required_configs() -> [(String, Option<String>); 7] {
     [
         (REGISTRY_OWNER, RegistryOwner::Corelog.name().to_owned()),
         ("cleanup.policy", "compact".to_owned()),
         ("max.message.bytes", MAX_BATCH_BYTES.to_string()),
         ("message.timestamp.type", "LogAppendTime".to_owned()),
+        // Only sealed segments are compacted.
+        ("segment.bytes", (16 << 20).to_string()),
+        ("segment.ms", (24 * 60 * 60 * 1000).to_string()),
         ("unclean.leader.election.enable", "false".to_owned()),
     ]
     .map(|(name, value)| (name.to_owned(), Some(value)))
@@ -351,7 +355,30 @@ async fn create(core: &Core) -> Result<(), ApiError> {
     }
 }
 
+/// Returns the end of the topic, or the reply of a broker that does not lead it.
+pub(super) async fn end(core: &Core) -> Result<Result<AppendCondition, LogReply>, ApiError> {
+    // A position beyond the end reads no records.
+    Ok(match read(core, ReadPosition { offset: i64::MAX, ..ReadPosition::START }).await?.0 {
+        LogReply::Page(page) => Ok(page.end),
+        other => Err(other),
+    })
+}
+
+/// Appends the marker that makes the registry skip the ids which were assigned after the backup (G11).
+pub(super) async fn mark_restored(core: &Core, end: &AppendCondition) -> Result<(), ApiError> {
+    let marker = RestoreMarker { restores: Position::of(&core.image()).restores };
+    let marker = serde_json::to_vec(&marker).expect("a marker can be serialized");
+    let mut batch = BatchBuilder::new();
+    batch.append(core.io().wall_clock_ms(), Some(RESTORE_KEY), Some(&marker), &[]);
+    append(core, end, batch.finish().into()).await
+}
+
 async fn take_over(core: &Core) -> Result<(), ApiError> {
+    let image = core.image();
+    if image.topic(TOPIC).is_some_and(|topic| writer_of(&image, topic) == Writer::Restore) {
+        let not_leader = ApiError::new(ErrorCode::NotLeaderOrFollower, format!("The leader of {TOPIC} has changed."));
+        mark_restored(core, &end(core).await?.or(Err(not_leader))?).await?;
+    }
     set_configs(core, required_configs().into()).await
 }
 

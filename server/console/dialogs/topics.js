@@ -120,6 +120,10 @@ export function DeleteTopicDialog({ topic: { name, id, partitions } }) {
         This deletes <strong><${Text} value=${name} /></strong> with ${maxRecordsText(maxRecords)} in
         its ${count(partitions, 'partition')}. It cannot be undone.
       </p>
+      ${name === '_schemas' && html`<p>
+        <strong>This topic has the schemas of the registry.</strong> Without them, records cannot be decoded, and their
+        ids will name other schemas.
+      </p>`}
       <${Input} label="Type the name of the topic to confirm" ...${field('confirmation')} />
     <//>`;
 }

@@ -17,6 +17,8 @@ use crate::state::State;
 
 /// The size after which the permanent deletion of a subject continues in another batch.
 const MAX_TOMBSTONE_BYTES: usize = PAGE_BYTES;
+/// The most live records on a node of any size, in bytes. One backup can hold them.
+const MAX_RECORD_BYTES: usize = 96 << 20;
 
 /// The decision on a change.
 #[derive(Debug)]
@@ -120,13 +122,19 @@ impl Session<'_> {
 
     /// Checks that the state may grow (G18).
     fn check_capacity(&self, state: &State, bytes: usize) -> Result<(), Error> {
-        if state.bytes + bytes <= self.max_state_bytes {
-            return Ok(());
+        let refuse = |limit: usize, remedy| {
+            let limit = limit >> 20;
+            let message =
+                format!("The registry has reached its limit of {limit} MiB. Delete subjects permanently{remedy}.");
+            Err(Error::not_permitted(message))
+        };
+        match () {
+            () if state.record_bytes + bytes > MAX_RECORD_BYTES => refuse(MAX_RECORD_BYTES, ""),
+            () if state.bytes.max(state.record_bytes) + bytes > self.max_state_bytes => {
+                refuse(self.max_state_bytes, ", or raise --memory")
+            }
+            () => Ok(()),
         }
-        Err(Error::not_permitted(format!(
-            "The registry has reached its limit of {} MiB of memory. Delete subjects permanently, or raise --memory.",
-            self.max_state_bytes >> 20
-        )))
     }
 
     fn register(
@@ -233,13 +241,16 @@ impl Session<'_> {
     }
 
     fn add(&self, state: &State, subject: &Name, number: i32, id: i32, schema: &Schema) -> Result<Plan, Error> {
-        let value = Version { id, is_deleted: false, unknown: Fields::default() }.to_value(subject, number, schema);
+        let value = Version { id, is_deleted: false, unknown: Fields::default(), value_bytes: 0 }
+            .to_value(subject, number, schema);
         if value.len() > MAX_VALUE_BYTES {
             return Err(Error::too_large(format_args!(
                 "its record has {} bytes, and the limit is {MAX_VALUE_BYTES}",
                 value.len()
             )));
         }
+        // A record that the followers would skip must never be acknowledged.
+        Version::parse(&value).ok_or_else(|| Error::invalid_schema("its record could not be read again"))?;
         self.check_capacity(state, value.len())?;
         let records = state.records_for(&Key::Version(subject.clone(), number), Some(value));
         Ok(Plan { id: Some(id), ..Plan::new(records, registered(id, number, schema)) })

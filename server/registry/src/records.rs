@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use engine::node::schema_log::Losses;
 use schemas::Format;
-use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
@@ -54,6 +54,34 @@ impl<'de> Visitor<'de> for Fields {
     }
 }
 
+/// A list of references. Parsing it stops at the limit, before a long list has taken memory.
+#[derive(Default)]
+struct References(Vec<Reference>);
+
+impl<'de> Deserialize<'de> for References {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<References, D::Error> {
+        deserializer.deserialize_seq(References::default())
+    }
+}
+
+impl<'de> Visitor<'de> for References {
+    type Value = References;
+
+    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("a list")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<References, A::Error> {
+        while let Some(reference) = list.next_element()? {
+            self.0.push(reference);
+            if self.0.len() > MAX_REFERENCES {
+                return Err(serde::de::Error::custom(format_args!("it has more than {MAX_REFERENCES} references")));
+            }
+        }
+        Ok(self)
+    }
+}
+
 impl Fields {
     /// Returns a field, or `None` if it is missing or has another type.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
@@ -90,11 +118,6 @@ impl Fields {
     /// # Errors
     /// A clause that names the invalid field.
     pub(crate) fn take_schema(&mut self) -> Result<Schema, String> {
-        // Each reference is an object, so this bounds the list before it is allocated.
-        let objects = self.0.get("references").map_or(0, |json| json.get().matches('{').count());
-        if objects > MAX_REFERENCES {
-            return Err(format!("it has more than {MAX_REFERENCES} references"));
-        }
         let format = match self.take::<String>("schemaType")?.map(|name| name.to_ascii_uppercase()).as_deref() {
             None | Some("" | "AVRO") => Format::Avro,
             Some("PROTOBUF") => Format::Protobuf,
@@ -105,7 +128,7 @@ impl Fields {
         Ok(Schema {
             format,
             text: self.take("schema")?.unwrap_or_default(),
-            references: self.take::<Vec<Reference>>("references")?.unwrap_or_default(),
+            references: self.take::<References>("references")?.unwrap_or_default().0,
             metadata: metadata.filter(|json| json.get() != "{}"),
             rule_set: self.0.remove("ruleSet").filter(|json| !is_empty(json)),
             ..Schema::default()
@@ -194,6 +217,8 @@ pub(crate) struct Version {
     pub is_deleted: bool,
     /// The fields that another registry has added (G8).
     pub unknown: Fields,
+    /// The size of the record's value.
+    pub value_bytes: usize,
 }
 
 impl Version {
@@ -205,7 +230,7 @@ impl Version {
         let is_deleted = fields.take("deleted").ok()?.unwrap_or(false);
         // The key has the first two, and the others describe the record itself.
         fields.0.retain(|name, _| !["subject", "version", "offset", "ts"].contains(&name.as_str()));
-        Some((Version { id, is_deleted, unknown: fields }, schema))
+        Some((Version { id, is_deleted, unknown: fields, value_bytes: value.len() }, schema))
     }
 
     /// Returns the value of a [`Key::Version`].

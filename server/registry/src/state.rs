@@ -33,8 +33,9 @@ pub(crate) struct State {
     /// The subject and number of each referenced version, with the id of the schema that refers to it.
     referrers: Set<(Name, i32, i32)>,
     settings: Map<(Setting, Option<Name>), Fields>,
-    /// The live keys that another registry has spelled differently.
-    spellings: Set<(Key, Vec<u8>)>,
+    /// For each key, the keys of another registry that need a tombstone before it is written. These are its other
+    /// spellings, and for the deletion of a subject, the versions that only the earlier deletion hides.
+    obsolete: Set<(Key, Vec<u8>)>,
     counter: Option<Counter>,
     max_id: i32,
     /// The number of the last restore, or 0.
@@ -45,10 +46,16 @@ pub(crate) struct State {
     pub conflicts: u64,
     /// The estimated memory.
     pub bytes: usize,
+    /// The estimated size of the live records. Unlike the memory, it counts a schema once for each of its versions.
+    pub record_bytes: usize,
 }
 
 fn version_bytes(subject: &str, version: &Version) -> usize {
     3 * ENTRY_BYTES + 2 * subject.len() + version.unknown.bytes()
+}
+
+fn record_bytes(subject: &str, version: &Version) -> usize {
+    2 * ENTRY_BYTES + subject.len() + version.value_bytes
 }
 
 fn schema_bytes(schema: &Schema) -> usize {
@@ -90,16 +97,24 @@ impl State {
             (Key::ClearSubject(subject), Some(_)) => self.remove_deleted(subject.as_ref()),
             (Key::DeleteSubject(_) | Key::ClearSubject(_), None) => {}
         }
+        if let Key::Version(subject, _) = &key {
+            self.set_obsolete(Key::DeleteSubject(subject.clone()), spelling, false);
+        }
         if spelling != key.to_bytes() {
-            let bytes = ENTRY_BYTES + 2 * spelling.len();
-            let entry = (key, spelling.to_vec());
-            self.bytes -= if self.spellings.remove_mut(&entry) { bytes } else { 0 };
-            if value.is_some() {
-                self.bytes += bytes;
-                self.spellings.insert_mut(entry);
-            }
+            self.set_obsolete(key, spelling, value.is_some());
         }
         Some(())
+    }
+
+    /// Records whether the key `bytes` needs a tombstone before `key` is written.
+    fn set_obsolete(&mut self, key: Key, bytes: &[u8], is_obsolete: bool) {
+        let entry_bytes = ENTRY_BYTES + 2 * bytes.len();
+        let entry = (key, bytes.to_vec());
+        self.bytes -= if self.obsolete.remove_mut(&entry) { entry_bytes } else { 0 };
+        if is_obsolete {
+            self.bytes += entry_bytes;
+            self.obsolete.insert_mut(entry);
+        }
     }
 
     fn put(&mut self, subject: &Name, number: i32, version: Version, schema: Schema) -> Option<()> {
@@ -123,6 +138,7 @@ impl State {
             self.schemas.insert_mut(id, schema);
         }
         self.bytes += version_bytes(subject, &version);
+        self.record_bytes += record_bytes(subject, &version);
         self.users.insert_mut((id, subject.clone(), number));
         let versions = self.subjects.get(subject).cloned().unwrap_or_default();
         self.subjects.insert_mut(subject.clone(), versions.insert(number, version));
@@ -132,6 +148,7 @@ impl State {
     fn remove(&mut self, subject: &Name, number: i32) {
         let Some(version) = self.version(subject, number).cloned() else { return };
         self.bytes -= version_bytes(subject, &version);
+        self.record_bytes -= record_bytes(subject, &version);
         match self.subjects[subject].remove(&number) {
             versions if versions.is_empty() => _ = self.subjects.remove_mut(subject),
             versions => self.subjects.insert_mut(subject.clone(), versions),
@@ -152,11 +169,14 @@ impl State {
     fn set(&mut self, setting: Setting, subject: &Option<Name>, fields: Option<Fields>) {
         let key = (setting, subject.clone());
         let bytes = |fields: &Fields| ENTRY_BYTES + subject.as_deref().map_or(0, str::len) + fields.bytes();
-        self.bytes -= self.settings.get(&key).map_or(0, bytes);
+        let before = self.settings.get(&key).map_or(0, bytes);
+        self.bytes -= before;
+        self.record_bytes -= before;
         self.settings.remove_mut(&key);
         if let Some(mut fields) = fields {
             fields.0.retain(|name, _| !["subject", "offset", "ts"].contains(&name.as_str()));
             self.bytes += bytes(&fields);
+            self.record_bytes += bytes(&fields);
             self.settings.insert_mut(key, fields);
         }
     }
@@ -173,7 +193,11 @@ impl State {
     fn remove_deleted(&mut self, only: Option<&Name>) {
         let subjects = self.subjects.clone();
         for (subject, versions) in subjects.iter().filter(|(subject, _)| only.is_none_or(|only| only == *subject)) {
-            versions.iter().filter(|(_, it)| it.is_deleted).for_each(|(number, _)| self.remove(subject, *number));
+            for (number, _) in versions.iter().filter(|(_, version)| version.is_deleted) {
+                self.remove(subject, *number);
+                let key = Key::Version(subject.clone(), *number).to_bytes();
+                self.set_obsolete(Key::DeleteSubject(subject.clone()), &key, true);
+            }
         }
     }
 
@@ -242,7 +266,7 @@ impl State {
     /// Returns the records that give `key` a value, or remove it. They first remove its other spellings, which
     /// compaction would keep (G8).
     pub(crate) fn records_for(&self, key: &Key, value: Option<Vec<u8>>) -> Vec<Record> {
-        let others = self.spellings.range((key.clone(), Vec::new())..).take_while(|(other, _)| other == key);
+        let others = self.obsolete.range((key.clone(), Vec::new())..).take_while(|(other, _)| other == key);
         others.map(|(_, spelling)| (spelling.clone(), None)).chain([(key.to_bytes(), value)]).collect()
     }
 

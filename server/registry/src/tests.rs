@@ -367,3 +367,35 @@ fn no_id_is_reused_after_repeated_losses() {
         assert_eq!(highest, id + 1);
     }
 }
+
+#[test]
+fn a_shared_schema_counts_once_for_each_of_its_records() {
+    let node = Node::new();
+    node.max_bytes.set(100_000);
+    let text = "a".repeat(30_000);
+    assert_eq!(["a", "b", "c", "d"].map(|subject| node.register(subject, &text)), [Ok(1), Ok(1), Ok(1), Err(42205)]);
+}
+
+#[test]
+fn the_limit_of_references_holds_for_every_spelling() {
+    let node = Node::new();
+    node.register("base", "a").unwrap();
+    let post = |reference: Value, count| node.post("s", json!({ "schema": "b", "references": vec![reference; count] }));
+    assert_eq!(post(json!(["", "base", 1]), 1001), Err(42201));
+    assert_eq!(post(json!({ "name": "{{", "subject": "base", "version": 1 }), 1000), Ok(2));
+    assert_eq!(node.call("GET /subjects/s/versions"), Ok(json!([1])));
+}
+
+#[test]
+fn cleared_versions_stay_deleted_after_compaction() {
+    let node = Node::new();
+    let write = |key: Key, value| node.write(str::from_utf8(&key.to_bytes()).unwrap(), Some(value));
+    (1..=3).for_each(|id| write(Key::Version("s".into(), id), json!({ "id": id, "schema": "a".repeat(id as usize) })));
+    write(Key::DeleteSubject("s".into()), json!({ "version": 3 }));
+    write(Key::ClearSubject(Some("s".into())), json!({}));
+    node.register("s", "b").unwrap();
+    assert_eq!(node.call("DELETE /subjects/s"), Ok(json!([1])));
+    node.compact_and_restart();
+    assert_eq!(node.call("GET /subjects/s/versions?deleted=true"), Ok(json!([1])));
+    assert_eq!(node.call("GET /schemas/ids/4").unwrap()["schema"], "b");
+}

@@ -281,7 +281,13 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
     let described =
         topics.iter().map(|topic| format!("{} ({})", topic.name, count(topic.partitions.len(), "partition")));
     let described = format!("{} with {}", described.collect::<Vec<_>>().join(", "), output::max_records(total));
-    if confirm.confirm(&format!("Delete {described}?"))? {
+    let warning = match topics.iter().any(|topic| topic.name == engine::node::schema_log::TOPIC) {
+        true => {
+            " Without the schemas of the registry, records cannot be decoded, and their ids will name other schemas."
+        }
+        false => "",
+    };
+    if confirm.confirm(&format!("Delete {described}?{warning}"))? {
         let mut failures = Vec::new();
         for (topic, records) in topics.iter().zip(records) {
             match admin.delete_topic(&topic.name, topic.id) {

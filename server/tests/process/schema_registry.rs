@@ -3,10 +3,14 @@
 use std::fs;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
+use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use serde_json::{Value, json};
 
 use crate::broker::{Folder, await_some};
 use crate::cli::Cli;
+use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::http_api::client::{Http, Reply};
 use crate::http_api::{PASSWORD, column, http_address, start_secure};
@@ -184,6 +188,10 @@ fn the_topic_of_another_registry_is_served_and_taken_over() {
     let broker = start(&folder, "--listen 127.0.0.1:0 --http 127.0.0.1:0").expect("the broker starts");
     let http = registry_of(&broker.log());
     let cli = Cli::new(broker.address);
+    // A Metadata request must not create the topic with the default configs.
+    let topics = Some(vec![MetadataRequestTopic { name: Some("_schemas".into()), ..Default::default() }]);
+    let lookup = MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() };
+    Client::connect(broker.address).expect("the broker is listening").request(&lookup, 12, |_| ()).expect("a response");
     cli.ok("topic create _schemas -c cleanup.policy=compact");
     let key = json!({ "keytype": "SCHEMA", "subject": "a", "version": 3, "magic": 1 }).to_string();
     let text = r#"{ "fields": [], "name": "A", "type": "record" }"#;
@@ -200,6 +208,13 @@ fn the_topic_of_another_registry_is_served_and_taken_over() {
     let refused = cli.run_with_input("topic produce _schemas --key-separator :", b"k:v\n").expect_status(1);
     assert!(refused.stderr.contains("schema.registry.owner"), "{refused:?}");
     cli.fails("topic alter _schemas -c cleanup.policy=delete --yes", 1, "needs cleanup.policy=compact");
+    // AlterConfigs would remove the owner and the policy in one step.
+    let resources =
+        vec![AlterConfigsResource { resource_type: 2, resource_name: "_schemas".into(), configs: Vec::new() }];
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let code =
+        client.request(&AlterConfigsRequest { resources, validate_only: false }, 2, |it| it.responses[0].error_code);
+    assert_eq!(code.expect("the broker responds"), ErrorCode::InvalidConfig.code());
 }
 
 fn framed(id: i64) -> Value {

@@ -100,6 +100,7 @@ fn records(
     let target = ConfigTarget::find(context, resource)?;
     let configs = new_configs(&target)?;
     target.check_min_isr_retained(&configs)?;
+    target.check_schemas_retained(&configs)?;
     target.check(&configs)?;
     if let (TargetKind::Broker(Some(id)), Some(list)) = (&target.kind, configs.get(CORDONED_LOG_DIRS))
         && target.current.get(CORDONED_LOG_DIRS) != Some(list)
@@ -245,6 +246,19 @@ impl<'a> ConfigTarget<'a> {
             && !configs.contains_key(MIN_INSYNC_REPLICAS);
         if is_removed && self.has_eligible_leaders {
             let reason = "Cluster-level min.insync.replicas cannot be removed while ELR is enabled.";
+            return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
+        }
+        Ok(())
+    }
+
+    /// Rejects a change that would let retention delete the schemas. AlterConfigs removes every config that it does not
+    /// name, including the owner that would otherwise require compaction.
+    fn check_schemas_retained(&self, configs: &Configs) -> Result<(), ApiError> {
+        const POLICY: &str = "cleanup.policy";
+        let is_registry = topic_configs::registry_owner(&self.current) == topic_configs::RegistryOwner::Corelog;
+        if is_registry && configs.get(POLICY).is_none_or(|policy| policy.trim() != "compact") {
+            let reason = "The topic of the schema registry needs cleanup.policy=compact, because retention would delete \
+                          schemas. Use IncrementalAlterConfigs, which keeps the other configs.";
             return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
         }
         Ok(())

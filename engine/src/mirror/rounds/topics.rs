@@ -43,7 +43,9 @@ fn convert(mirroring: &Mirroring, image: &MetadataImage, result: &DescribeConfig
     check_with_message(result.error_code, None).context("cannot read the configs of the source's topic")?;
     let defaults = image.broker_values(&mirroring.core.config().settings);
     let mut configs = SourceConfigs { overrides: BTreeMap::new(), is_read_only: false };
-    for config in result.configs.iter() {
+    // Confluent's validation can depend on name strategies and on a registry that this cluster does not have.
+    let is_corelog = result.configs.iter().any(|config| config.name == topic_configs::REGISTRY_OWNER);
+    for config in result.configs.iter().filter(|config| is_corelog || !config.name.starts_with("confluent.")) {
         let Some(value) = config.value.as_deref() else { continue };
         configs.is_read_only |= config.name == READ_ONLY && value.eq_ignore_ascii_case("true");
         let Some(def) = topic_configs::find(&config.name).filter(|_| is_copied_config(&config.name)) else { continue };

@@ -161,15 +161,16 @@ impl Backups {
     }
 
     /// The metadata comes last, because a restore takes it as a sign that the backup is complete. Once
-    /// there is such a sign, offsets and schemas that cannot be saved no longer hold the metadata back.
+    /// there is such a sign, offsets that cannot be saved no longer hold the metadata back. Schemas never do.
     async fn write_all(&mut self) -> Result<(), ApiError> {
         self.admin.claim().await?;
-        let offsets = self.write_offsets().await.map(drop).and(self.write_schemas().await);
+        let offsets = self.write_offsets().await.map(drop);
+        let schemas = self.write_schemas().await;
         let directory = backup::metadata_directory(&self.admin.image().instance_id);
         if offsets.is_ok() || !self.admin.client.list(&directory, "").await?.0.is_empty() {
             self.write_metadata(Rewrite::AtNewPosition).await?;
         }
-        offsets
+        offsets.and(schemas)
     }
 
     /// Deletes the oldest backups of the directories that have got a new one. Those that fail are left for the next
@@ -237,10 +238,7 @@ impl Backups {
     async fn write_schemas(&mut self) -> Result<(), ApiError> {
         let end = schemas::end_if_leader(&self.admin).await.ok().flatten();
         let Some(end) = end.filter(|end| self.schemas_end.as_ref() != Some(end)) else { return Ok(()) };
-        let contents = match schemas::collect(&self.admin, &end).await {
-            Err(error) if error.error.retriable() && error.error != ErrorCode::CorruptMessage => return Ok(()),
-            contents => contents?,
-        };
+        let Some(contents) = schemas::collect(&self.admin, &end).await? else { return Ok(()) };
         let image = self.admin.image();
         let directory = backup::schemas_directory(&image.instance_id);
         let backup = Dated { position: Position::of(&image), contents };

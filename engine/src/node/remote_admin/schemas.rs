@@ -1,7 +1,7 @@
 //! Copies the live records of the topic `_schemas` for a backup, and writes them back in a restore (schema registry
 //! G13). The topic is compacted, so it cannot be tiered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,12 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::{RemoteAdmin, invalid};
 use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
-use crate::node::schema_log::{
-    self, AppendCondition, LogReply, MAX_BATCH_BYTES, PAGE_BYTES, RESTORE_KEY, ReadPosition, RestoreMarker, TOPIC,
-};
+use crate::node::schema_log::{self, AppendCondition, LogReply, MAX_BATCH_BYTES, PAGE_BYTES, ReadPosition, TOPIC};
 use crate::protocol::{ApiError, ErrorCode};
 use crate::record::BatchBuilder;
-use crate::remote::backup::{self, Position, SavedSchemas};
+use crate::remote::backup::{self, SavedSchemas};
 
 /// The memory of a record besides its key and its value.
 const RECORD_BYTES: usize = 160;
@@ -37,64 +35,90 @@ pub(super) async fn end_if_leader(admin: &RemoteAdmin) -> Result<Option<AppendCo
     let image = admin.image();
     let led = image.topic(TOPIC).filter(|topic| topic.partitions[0].leader == admin.core.config().node_id);
     match led.filter(|topic| registry_owner(&topic.configs) != RegistryOwner::Restore) {
-        Some(_) => end(admin).await.map(Result::ok),
+        Some(_) => schema_log::end(&admin.core).await.map(Result::ok),
         None => Ok(None),
     }
 }
 
-/// Returns the end of the topic, or the reply of a broker that does not lead it.
-async fn end(admin: &RemoteAdmin) -> Result<Result<AppendCondition, LogReply>, ApiError> {
-    // A position beyond the end reads no records.
-    let beyond = ReadPosition { offset: i64::MAX, ..ReadPosition::START };
-    Ok(match schema_log::read(&admin.core, beyond).await?.0 {
-        LogReply::Page(page) => Ok(page.end),
-        other => Err(other),
-    })
+fn failure(reason: String) -> ApiError {
+    ApiError::new(ErrorCode::KafkaStorageError, reason)
 }
 
-/// Returns the last record of each key up to `end`, except for tombstones, in the order of their offsets. Records that
-/// are not text are left out, because no registry can use them.
-pub(super) async fn collect(admin: &RemoteAdmin, end: &AppendCondition) -> Result<SavedSchemas, ApiError> {
-    let moved = || ApiError::new(ErrorCode::NotLeaderOrFollower, format!("The leader of {TOPIC} has changed."));
+/// Passes the records below `end` to `visit`, which returns the memory that the caller holds. Returns false if the
+/// leader has changed or cannot serve the topic now.
+async fn scan(
+    admin: &RemoteAdmin,
+    end: &AppendCondition,
+    mut visit: impl FnMut(i64, &str, Option<&str>) -> usize,
+) -> Result<bool, ApiError> {
     let max_bytes = admin.client.max_parsed_bytes() / MEMORY_DIVISOR;
     let yield_budget = YieldBudget::new(admin.core.io());
     let mut memory = admin.core.memory_budget().empty_reservation(crate::memory::Class::Requests);
-    let mut live: BTreeMap<String, (i64, String)> = BTreeMap::new();
-    let mut bytes = 0;
     let mut position = ReadPosition::START;
+    let mut bytes = 0;
     while position.offset < end.offset {
-        let (LogReply::Page(page), batches) = schema_log::read(&admin.core, position).await? else {
-            return Err(moved());
+        let (page, batches) = match schema_log::read(&admin.core, position).await {
+            Ok((LogReply::Page(page), batches)) => (page, batches.concat()),
+            Err(error) if error.error == ErrorCode::CorruptMessage => {
+                return Err(failure(format!("{TOPIC} is corrupt.")));
+            }
+            _ => return Ok(false),
         };
         let before = position;
-        let batches = batches.concat();
         let add = |offset, key: Option<&[u8]>, value: Option<&[u8]>| {
-            let Some(key) = key.and_then(|key| str::from_utf8(key).ok()) else { return };
-            let size = |value: &str| RECORD_BYTES + key.len() + value.len();
-            // A backup that has left out a record must fail, even if tombstones follow.
-            if bytes > max_bytes {
-                return;
-            }
-            bytes -= live.remove(key).map_or(0, |(_, value)| size(&value));
-            if let Some(value) = value.and_then(|value| str::from_utf8(value).ok()) {
-                bytes += size(value);
-                live.insert(key.to_owned(), (offset, value.to_owned()));
+            // No registry can use a record that is not text, and an empty value is Karapace's tombstone.
+            let value = value.and_then(|value| str::from_utf8(value).ok()).filter(|value| !value.is_empty());
+            if let Some(key) = key.and_then(|key| str::from_utf8(key).ok())
+                && offset < end.offset
+                && bytes <= max_bytes
+            {
+                bytes = visit(offset, key, value);
             }
         };
-        schema_log::for_each_record(&page, &batches, &mut position, add).map_err(invalid)?;
+        schema_log::for_each_record(&page, &batches, &mut position, add).map_err(failure)?;
         if bytes > max_bytes {
-            return Err(invalid(format!("The records of {TOPIC} exceed {max_bytes} bytes. Raise --memory.")));
+            return Err(failure(format!("The records of {TOPIC} exceed {max_bytes} bytes. Raise --memory.")));
         }
         if (&page.end.topic_id, page.end.leader_epoch) != (&end.topic_id, end.leader_epoch) || position == before {
-            return Err(moved());
+            return Ok(false);
         }
         memory.force_resize(bytes);
         yield_budget.spend(1 + batches.len() / BYTES_PER_COST).await;
     }
-    let mut records = Vec::from_iter(live.into_iter().map(|(key, (offset, value))| (offset, key, value)));
-    records.sort_unstable_by_key(|(offset, ..)| *offset);
-    let records = records.into_iter().map(|(_, key, value)| (key, value)).collect();
-    Ok(SavedSchemas { topic_id: end.topic_id.clone(), records })
+    Ok(true)
+}
+
+/// Returns the last record of each key below `end`, except for tombstones, in the order of their offsets. Returns
+/// `None` if the log has changed meanwhile.
+///
+/// The first pass keeps only the keys, so that the values of deleted schemas take no memory.
+pub(super) async fn collect(admin: &RemoteAdmin, end: &AppendCondition) -> Result<Option<SavedSchemas>, ApiError> {
+    let mut live = BTreeMap::new();
+    let mut bytes = 0;
+    let find = |offset, key: &str, value: Option<&str>| {
+        bytes -= live.remove(key).map_or(0, |_| RECORD_BYTES + key.len());
+        if value.is_some() {
+            bytes += RECORD_BYTES + key.len();
+            live.insert(key.to_owned(), offset);
+        }
+        bytes
+    };
+    if !scan(admin, end, find).await? {
+        return Ok(None);
+    }
+    let offsets = BTreeSet::from_iter(live.into_values());
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    let copy = |offset, key: &str, value: Option<&str>| {
+        if let Some(value) = value.filter(|_| offsets.contains(&offset)) {
+            bytes += RECORD_BYTES + key.len() + value.len();
+            records.push((key.to_owned(), value.to_owned()));
+        }
+        bytes
+    };
+    // Compaction may have removed a record in favour of one beyond `end`.
+    let is_complete = scan(admin, end, copy).await? && records.len() == offsets.len();
+    Ok(is_complete.then(|| SavedSchemas { topic_id: end.topic_id.clone(), records }))
 }
 
 /// Writes the saved records of the cluster `instance_id` to the topic, and then gives it to the registry if `is_owned`. Does nothing
@@ -108,7 +132,7 @@ pub(super) async fn restore(
     if !is_waiting {
         return Ok(SchemasOutcome::Done(Vec::new()));
     }
-    let mut end = match end(admin).await {
+    let mut end = match schema_log::end(&admin.core).await {
         Ok(Ok(end)) => end,
         Ok(Err(LogReply::Redirect(leader))) => return Ok(SchemasOutcome::Redirect(leader)),
         Ok(Err(_)) => return Ok(SchemasOutcome::Done(Vec::new())),
@@ -125,12 +149,7 @@ pub(super) async fn restore(
     let mut problems = std::mem::take(&mut found.problems);
     let saved = found.into_contents().filter(|saved| saved.topic_id == end.topic_id);
     problems.extend(saved.is_none().then(|| format!("The topic {TOPIC} returns empty, because it has no backup.")));
-    let mut records = saved.map(|saved| saved.records).unwrap_or_default();
-    // The marker makes the registry skip the ids that were assigned after the backup (G11).
-    let marker = RestoreMarker { restores: Position::of(&admin.image()).restores };
-    let marker = serde_json::to_string(&marker).expect("a marker can be serialized");
-    records.push((String::from_utf8_lossy(RESTORE_KEY).into_owned(), marker));
-    let mut records = records.iter().peekable();
+    let mut records = saved.iter().flat_map(|saved| &saved.records).peekable();
     while records.peek().is_some() {
         let mut batch = BatchBuilder::new();
         let now_ms = admin.core.io().wall_clock_ms();
@@ -148,6 +167,7 @@ pub(super) async fn restore(
         schema_log::append(&admin.core, &end, batch.finish().into()).await?;
         end.offset += count;
     }
+    schema_log::mark_restored(&admin.core, &end).await?;
     let owner = is_owned.then(|| RegistryOwner::Corelog.name().to_owned());
     schema_log::set_configs(&admin.core, vec![(REGISTRY_OWNER.to_owned(), owner)]).await?;
     Ok(SchemasOutcome::Done(problems))

@@ -234,6 +234,8 @@ async fn auto_create_topics(
     }
     let denied = denied.into_iter().map(|name| (name.to_owned(), ErrorCode::TopicAuthorizationFailed));
     let denied: BTreeMap<String, ErrorCode> = denied.collect();
+    // With the default configs, the topic would make the schema registry read-only. A registry creates it itself.
+    names.remove(engine::node::schema_log::TOPIC);
     // Internal topics need their own configs. With the defaults, they would lose coordinator state.
     for kind in CoordinatorKind::ALL.into_iter().filter(|kind| names.remove(kind.topic())) {
         let Ok(_created) = changes::ensure_internal_topic(broker, context, kind, || Ok(())).await else {

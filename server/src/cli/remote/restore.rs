@@ -112,6 +112,9 @@ fn render_preview(preview: &Preview) -> String {
             configs.join(" and ")
         ));
     }
+    if preview.topics.iter().any(|topic| topic.name == engine::node::schema_log::TOPIC) {
+        lines.push("The records of _schemas are not counted above. They return from their own backup.".to_owned());
+    }
     let topic_configs = preview.topics.iter().flat_map(|topic| {
         topic.configs.iter().map(|(name, value)| format!("topic config {name}={value} of {}", topic.name))
     });

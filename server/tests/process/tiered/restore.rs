@@ -185,3 +185,21 @@ fn a_restore_brings_the_schemas_back_and_reuses_no_id() {
     assert_eq!(http.get("/registry/config/kept").json()["compatibilityLevel"], "FULL");
     assert_eq!(register(&http, "new", &record_schema("new")), ids[3] + 10_001);
 }
+
+#[test]
+fn taking_the_schemas_over_from_a_failed_restore_reuses_no_id() {
+    use crate::schema_registry::{record_schema, register, registry_of};
+    let (mut tiered, _) = Tiered::without_topic(149, &[]);
+    let id = register(&registry_of(&tiered.cluster.log(0)), "lost", &record_schema("Lost"));
+    tiered.fill("t", "");
+    tiered.await_backup("Lost");
+    let restore = tiered.lose(&[]);
+    tiered.objects("/schemas/").iter().for_each(|path| fs::write(path, "damaged").expect("the store is writable"));
+    let failed = tiered.cluster.cli(0).run(&restore).expect_status(1);
+    assert!(failed.stdout.contains("The schemas are not restored"), "{failed:?}");
+
+    let http = registry_of(&tiered.cluster.log(0));
+    http.get(&format!("/registry/schemas/ids/{id}")).expect(503);
+    http.post("/registry/corelog/take-over?force=true", serde_json::json!({})).expect(200);
+    assert_eq!(register(&http, "new", &record_schema("New")), 10_001);
+}

@@ -195,7 +195,7 @@ fn taking_the_schemas_over_from_a_failed_restore_reuses_no_id() {
     tiered.await_backup("Lost");
     let restore = tiered.lose(&[]);
     tiered.objects("/schemas/").iter().for_each(|path| fs::write(path, "damaged").expect("the store is writable"));
-    let failed = tiered.cluster.cli(0).run(&restore).expect_status(1);
+    let failed = tiered.cluster.cli(0).run(&restore).expect_status(3);
     assert!(failed.stdout.contains("The schemas are not restored"), "{failed:?}");
 
     let http = registry_of(&tiered.cluster.log(0));

@@ -117,7 +117,8 @@ pub(super) async fn check_replica_counts(workload: &Workload, router: &mut Route
     let response: CorelogSummaryResponse<'_> = reply.message();
     assert_eq!(response.error_code, 0, "{:?}", response.error_message);
     let page: Value = serde_json::from_slice(&response.body).expect("the response is JSON");
-    for topic in page["topics"].as_array().expect("the page has topics") {
+    // The controller chooses the replica count of the registry's topic.
+    for topic in page["topics"].as_array().expect("the page has topics").iter().filter(|it| it["name"] != "_schemas") {
         let requested = &workload.replica_counts.borrow()[topic["name"].as_str().expect("a topic has a name")];
         let reported = topic["replicas"].as_u64().expect("a topic has a replica count") as usize;
         // With mixed counts, a reassignment that replaces another can keep the replicas of both.

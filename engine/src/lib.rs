@@ -12,6 +12,8 @@
 extern crate engine_runtime;
 
 pub mod inspect;
+#[cfg(feature = "sim")]
+pub mod invariants;
 pub mod mirror;
 pub mod node;
 

@@ -29,7 +29,7 @@ const LAYERS: &[&[&str]] = &[
     &["quorum", "replication", "remote"],
     &["shard"],
     &["node"],
-    &["inspect", "mirror"],
+    &["inspect", "invariants", "mirror"],
 ];
 
 /// The folders of `engine/storage/src/log`, lowest first. A folder may import only from the folders before it.

@@ -14,6 +14,7 @@ use corelog_broker::broker::{BrokerConfig, SharedState};
 use corelog_broker::run;
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use corelog_broker::security::node::{Security, SecurityConfig};
+use engine::invariants::{CHECK_INTERVAL, InvariantMonitor};
 use engine::io::Io;
 use engine::io::sim::store::SimStore;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
@@ -28,9 +29,6 @@ use engine::metadata::configs::broker_configs::Settings;
 use engine::mirror::{NodeMirrors, SourceConfig, SourceConfigs};
 use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
-use watch::InvariantMonitor;
-
-mod watch;
 
 pub(crate) const PORT: u16 = 9092;
 pub(crate) const DATA_DIR: &str = "/data";
@@ -132,7 +130,7 @@ impl Cluster {
 /// Makes `world` check the invariants of `brokers`, and of no others.
 fn watch_invariants<'a>(world: &World, brokers: impl IntoIterator<Item = &'a Broker>) {
     let watches: Vec<_> = brokers.into_iter().map(|broker| broker.watch.clone()).collect();
-    world.watch(watch::CHECK_INTERVAL, move |now| watches.iter().for_each(|watch| watch.check(now)));
+    world.watch(CHECK_INTERVAL, move |now| watches.iter().for_each(|watch| watch.check(now)));
 }
 
 /// Stands in for the files in `--mirror-dir`.

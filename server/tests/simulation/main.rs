@@ -63,6 +63,9 @@ use report::{WorkloadSpec, run_seeds};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Producers and consumers.
 const RECORDS: WorkloadSpec = WorkloadSpec {
     test: "acknowledged_records_are_kept",

@@ -2,24 +2,26 @@
 //!
 //! No memory class of a core exceeds its budget, nor does their total, and every waiter at a shard belongs to a request
 //! in flight. A violation panics immediately, so the log ends where it occurred.
+//!
+//! Only simulations use this module. It is in this crate because the test binaries are not optimized.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::memory::{Class, MemoryBudget};
-use engine::node::{Core, WeakCore};
+use crate::io::Instant;
+use crate::memory::{Class, MemoryBudget};
+use crate::node::{Core, WeakCore};
 
 /// Interval between invariant checks.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(1);
-/// Bytes by which logs may exceed their budget: one request of the largest size used here, which is admitted whole.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// Bytes by which logs may exceed their budget: one request of the largest simulated size, which is admitted whole.
 const SLACK_BYTES: usize = 2 << 20;
 /// How long a waiter may outlive its request. Cancellation is a message to another core, which may be paused this long.
 const MAX_CANCEL_DELAY: Duration = Duration::from_secs(6);
 
 /// Checks the invariants on the cores of the running broker.
 #[derive(Default)]
-pub(crate) struct InvariantMonitor {
+pub struct InvariantMonitor {
     cores: RefCell<Vec<MonitoredCore>>,
     /// Since when there have been more waiters than the requests in flight explain.
     excess_waiters_since: Cell<Option<Instant>>,
@@ -35,13 +37,13 @@ struct MonitoredCore {
 
 impl InvariantMonitor {
     /// Forgets the previous run's cores when the broker restarts.
-    pub(crate) fn reset(&self) {
+    pub fn reset(&self) {
         self.cores.take();
         self.excess_waiters_since.take();
     }
 
     /// Registers a core that has started.
-    pub(crate) fn add(&self, core: &Core) {
+    pub fn add(&self, core: &Core) {
         self.cores.borrow_mut().push(MonitoredCore {
             core: core.downgrade(),
             held: Cell::default(),
@@ -50,7 +52,7 @@ impl InvariantMonitor {
     }
 
     /// Returns core 0, if it is running.
-    pub(crate) fn first_core(&self) -> Option<Core> {
+    pub fn first_core(&self) -> Option<Core> {
         self.cores.borrow().iter().filter_map(|watched| watched.core.get()).find(|core| core.io().core() == 0)
     }
 
@@ -59,7 +61,7 @@ impl InvariantMonitor {
     /// # Panics
     ///
     /// Panics if an invariant is violated.
-    pub(crate) fn check(&self, now: Instant) {
+    pub fn check(&self, now: Instant) {
         let (mut cores, mut in_flight, mut waiting) = (0, 0, 0);
         for watched in &*self.cores.borrow() {
             let Some(core) = watched.core.get() else { continue };

@@ -16,7 +16,7 @@ use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchFilter, Codec};
-use engine::shard::message::{ProducePart, Read, Verification, VerificationGuard};
+use engine::shard::message::{DeleteRecords, ProducePart, Read, Request, Verification, VerificationGuard};
 
 use crate::node::broker::Broker;
 use crate::node::committed::each_committed;
@@ -416,6 +416,75 @@ fn deleted_key_in_oversized_batch_does_not_reappear() {
     }
     assert_eq!(latest.get(&1).copied().flatten(), None, "a deleted key reappeared");
     assert_eq!((latest[&2], latest[&3]), (Some(12 << 20), Some(500)));
+}
+
+/// Starts a broker whose offset map holds about 900 keys.
+fn start_with_small_offset_map(topic: &[(&str, &str)]) -> Broker {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let settings = [
+        ("log.cleaner.backoff.ms", "1000"),
+        ("log.retention.check.interval.ms", "1000"),
+        ("log.cleaner.dedupe.buffer.size", "25000"),
+    ];
+    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let settings = Settings::new(1, settings.into()).expect("valid settings");
+    let config = NodeConfig { settings, journal_bypass: BypassPolicy::MinBatch(400), ..TestNode::config(1) };
+    Broker::start(world, node, config, 1, topic)
+}
+
+/// Appends one batch with a record for each of `keys`.
+fn append_keys(broker: &Broker, keys: impl Iterator<Item = u32>, value: Option<&[u8]>) {
+    let mut batch = BatchBuilder::new();
+    keys.for_each(|key| batch.append(broker.core.io().wall_clock_ms(), Some(&key.to_be_bytes()), value, &[]));
+    assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+}
+
+/// Keeps the log rolling for 30 seconds, and returns those of `offsets` that still have a record.
+fn offsets_after_compaction(broker: &Broker, offsets: std::ops::Range<i64>) -> Vec<i64> {
+    for _ in 0..30 {
+        broker.world.run_for(Duration::from_secs(1));
+        append_keys(broker, [u32::MAX].into_iter(), Some(&[0; 500]));
+    }
+    let mut left = Vec::new();
+    let mut next = offsets.start;
+    while next < offsets.end {
+        let parts = vec![broker.read_from(0, next)];
+        let read = Read { read_committed: true, max_bytes: 1 << 20, min_one_batch: true, parts };
+        let part = broker.read_parts(read).remove(0);
+        assert_eq!(part.error, ErrorCode::None);
+        next = each_committed(&part, next, |batch| {
+            let visit = |_: &engine::record::Record<'_>, offset| left.push(offset);
+            futures_lite::future::block_on(BatchFilter::default().for_each(batch, 64 << 20, &async |_| {}, visit))
+                .expect("readable");
+        });
+    }
+    left.retain(|offset| offsets.contains(offset));
+    left
+}
+
+#[test]
+fn a_batch_with_more_keys_than_the_offset_map_holds_is_compacted() {
+    let broker = start_with_small_offset_map(TOPIC);
+    append_keys(&broker, (0..3_000).chain(0..3_000), Some(b"value"));
+    append_keys(&broker, 0..2_990, None);
+    let left = offsets_after_compaction(&broker, 0..8_990);
+    assert!(left.iter().copied().eq(5_990..6_000), "{} records are left", left.len());
+}
+
+#[test]
+fn only_corruption_above_the_log_start_blocks_compaction() {
+    for (start, first_left) in [(1, 8), (8, 19)] {
+        let broker = start_with_small_offset_map(&[("segment.ms", "5000")]);
+        (0..20).for_each(|_| append_keys(&broker, 0..1, Some(&[7; 40_000])));
+        assert_eq!(offsets_after_compaction(&broker, 0..20).len(), 20);
+        let segment = std::path::Path::new("/data/t-0/00000000000000000000.log");
+        assert!(broker.world.make_unreadable(broker.node, segment, 180_224..184_320, false));
+        let deadline = broker.world.now() + Duration::from_secs(10);
+        broker.request(Request::DeleteRecords(DeleteRecords { deadline, parts: vec![(broker.id(0), start)] }));
+        broker.set_topic_config("cleanup.policy", "compact");
+        assert_eq!(offsets_after_compaction(&broker, 8..20), Vec::from_iter(first_left..20));
+    }
 }
 
 /// Retention deletes segments faster than a compaction pass can read the log.

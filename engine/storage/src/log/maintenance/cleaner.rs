@@ -404,8 +404,25 @@ impl<'a> CompactionPass<'a> {
         Scan::open(self.context.io, self.context.opened, &dir, segment).await
     }
 
-    /// Adds the keys from `dirty_from` onwards to the offset map. Returns the offset at which the map filled up, or the
-    /// end of `segments`.
+    /// Returns the next batches of `scan`. Corruption below the log start offset is skipped, because no consumer or
+    /// follower can read those records.
+    async fn read_next(&mut self, scan: &mut Scan) -> io::Result<Option<Bytes>> {
+        loop {
+            match scan.next(self.context.io).await {
+                Err(error)
+                    if error.kind() == io::ErrorKind::InvalidData
+                        && scan.corruption_end().is_some_and(|end| end <= self.log.borrow().log_start_offset())
+                        && scan.skip_corrupt() =>
+                {
+                    self.group.is_changed = true;
+                }
+                read => return read,
+            }
+        }
+    }
+
+    /// Adds the keys from `dirty_from` onwards to the offset map. Returns the offset at which the map filled up, which
+    /// may lie inside a batch, or the end of `segments`.
     async fn build_offset_map(&mut self, segments: &[Segment], dirty_from: i64) -> io::Result<i64> {
         for segment in segments.iter().filter(|segment| segment.end_offset > dirty_from) {
             let mut scan = match self.scan(segment).await {
@@ -417,7 +434,7 @@ impl<'a> CompactionPass<'a> {
                 }
                 scan => scan?,
             };
-            while let Some(bytes) = scan.next(self.context.io).await? {
+            while let Some(bytes) = self.read_next(&mut scan).await? {
                 self.throttle.admit_or_defer(bytes.len(), self.unpacked.holds_permit(&bytes)).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
@@ -427,11 +444,11 @@ impl<'a> CompactionPass<'a> {
                         self.transactions.end(&batch);
                     } else if !self.transactions.is_aborted(&batch)
                         && batch.last_offset() >= dirty_from
-                        && !self.map_batch_keys(&batch).await?
+                        && let Some(unmapped) = self.map_batch_keys(&batch, dirty_from).await?
                     {
-                        return match batch.base_offset() > dirty_from {
-                            true => Ok(batch.base_offset()),
-                            false => Err(invalid("a single batch has more keys than fit in the compaction offset map")),
+                        return match unmapped > dirty_from {
+                            true => Ok(unmapped),
+                            false => Err(io::Error::from_raw_os_error(libc::ENOMEM)),
                         };
                     }
                 }
@@ -442,17 +459,20 @@ impl<'a> CompactionPass<'a> {
         Ok(segments.last().expect("a compaction plan has at least one segment").end_offset)
     }
 
-    /// Adds the batch's keys to the offset map. Returns false if the map is full.
-    async fn map_batch_keys(&mut self, batch: &BatchView<'_>) -> io::Result<bool> {
+    /// Adds the batch's keys from the offset `from` on to the offset map. If the map fills up, returns the offset of the
+    /// first record that does not fit.
+    async fn map_batch_keys(&mut self, batch: &BatchView<'_>, from: i64) -> io::Result<Option<i64>> {
         let CompactionPass { keys, unpacked, yield_budget, .. } = self;
-        let mut fits = true;
+        let mut unmapped = None;
         let visit = |record: &Record<'_>, offset| {
-            fits = fits && record.key.is_none_or(|key| keys.put(key, offset));
+            if unmapped.is_none() && offset >= from && record.key.is_some_and(|key| !keys.put(key, offset)) {
+                unmapped = Some(offset);
+            }
         };
         let work = async |bytes| spend(yield_budget, bytes).await;
         let seen = unpacked.for_each(batch, &work, visit).await;
         unpacked.finish_batch();
-        Ok(self.skip_if_oversized(batch, seen)?.is_none() || fits)
+        Ok(self.skip_if_oversized(batch, seen)?.and(unmapped))
     }
 
     /// Handles the `result` of decoding `batch`. If the batch is too large to decompress, records that compaction
@@ -502,7 +522,7 @@ impl<'a> CompactionPass<'a> {
         let mut waiting = Vec::with_capacity(SEGMENT_WRITE_BYTES);
         for segment in group {
             let mut scan = self.scan(segment).await?;
-            while let Some(bytes) = scan.next(self.context.io).await? {
+            while let Some(bytes) = self.read_next(&mut scan).await? {
                 self.throttle.admit_or_defer(bytes.len(), self.unpacked.holds_permit(&bytes)).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;

@@ -91,6 +91,12 @@ impl Scan {
         Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
     }
 
+    /// Returns the offset at which the bytes end on which [`Scan::next`] failed, or `None` if the index does not say.
+    pub(crate) fn corruption_end(&self) -> Option<i64> {
+        let range = self.ranges.get(self.next)?;
+        Some(if range.position == self.position { range.end_offset } else { range.base_offset })
+    }
+
     /// Skips the bytes on which [`Scan::next`] failed, because they have a wrong checksum or no index entry. Returns
     /// false if the scan was already at the end of the segment.
     pub(crate) fn skip_corrupt(&mut self) -> bool {

@@ -69,6 +69,7 @@ impl OffsetMap {
     pub(super) fn new(io: &Io, reservation: Reservation, max_bytes: usize) -> OffsetMap {
         let secret = [io.random_u64(), io.random_u64()];
         let (table, old_table) = (Table::default(), Table::default());
+        let max_bytes = max_bytes.max(MIN_SLOTS * size_of::<Entry>());
         OffsetMap { secret, table, old_table, moved: 0, used: 0, reservation, max_bytes }
     }
 
@@ -130,7 +131,7 @@ impl OffsetMap {
     /// Returns the hash table's initial number of slots. The table grows by doubling, so this is its maximum size
     /// divided by a power of two.
     fn initial_slots(&self) -> usize {
-        let max_slots = (self.max_bytes / size_of::<Entry>()).max(MIN_SLOTS);
+        let max_slots = self.max_bytes / size_of::<Entry>();
         max_slots >> (max_slots / MIN_SLOTS).ilog2()
     }
 

@@ -72,7 +72,8 @@
 //!   one, the fenced members leave, and it leads if there is no other leader. (b) All others become due: the entry for
 //!   the last one, which may be its registration, fences all, and all stay.
 //! - **R24** A leader that cannot write may request, in place of an AlterPartition and under the same conditions, that
-//!   another unfenced ISR member lead. This is the election of R16, which the model allows at any time.
+//!   another unfenced member of the ISR or the ELR lead. A member of the ELR becomes the whole ISR, and the former ISR
+//!   joins the ELR. The model allows the first election at any time, and the second whenever the ISR is unfenced.
 //! - **R25** A change may take several entries, and other changes or a new controller may come between them.
 //!   (a) Fencing and unfencing commit the broker's status *first*. Until a partition's record follows, its ISR may be
 //!   pending (R23) or its election *overdue*: it has a leader although the whole ISR is fenced, or none although an

@@ -514,7 +514,8 @@ impl Model {
                     out.extend((cur.incarnation[b] == r.incarnation).then_some(Act::UnfenceOnly(i)));
                     out.extend(r.lost.then_some(Act::Revoke(i)));
                 }
-                if c.elect && has(cur.isr, b) && !has(cur.fenced, b) && cur.leader != i && cur.leader != NONE && !c.q {
+                let is_successor = has(cur.isr, b) || has(cur.elr, b) && cur.isr & cur.fenced == 0;
+                if c.elect && is_successor && !has(cur.fenced, b) && cur.leader != i && cur.leader != NONE && !c.q {
                     out.push(Act::Elect(i));
                 }
                 if c.reassign && !has(cur.replicas, b) {
@@ -665,6 +666,10 @@ impl Model {
             }
             Act::NewController => self.change_controller(&mut s),
             Act::Register { broker, choice } => self.register(&mut s, broker as usize, choice),
+            Act::Elect(b) if has(s.current().elr, b as usize) => {
+                let m = Meta { leader: b, isr: bit(b as usize), ..*s.current() };
+                self.commit(&mut s, m, 0, 0, false)
+            }
             Act::Elect(b) => {
                 let mut m = *s.current();
                 m.leader = b;

@@ -76,6 +76,7 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
     let next = PartitionChange::new(image, state, image.min_insync_replicas(topic));
     let next = match change.successor() {
         Some(member) if state.isr.contains(&member) && !image.is_fenced(member) => next.with_leader(member),
+        Some(member) if state.elr.contains(&member) => next.with_isr(vec![member]).with_leader(member),
         Some(_) => return Err(ErrorCode::IneligibleReplica),
         None => next.with_isr(isr),
     };

@@ -194,7 +194,8 @@ impl IsrChange {
     /// Returns the broker that the leader wants to hand leadership to, or `None` if this is an ordinary ISR change.
     ///
     /// A leader that cannot write asks for a handover by omitting itself from `isr`. The first broker listed is the
-    /// proposed leader, and the actual ISR stays unchanged. The formal replication model states this as rule R24.
+    /// proposed leader, and the actual ISR stays unchanged unless that broker is in the ELR. The formal replication
+    /// model states this as rule R24.
     #[inline]
     pub fn successor(&self) -> Option<i32> {
         self.isr

@@ -49,6 +49,8 @@ pub(super) struct Leader {
     ///
     /// The delay keeps leadership from rotating constantly when every replica's disk is full.
     pub no_handover_until: Option<Instant>,
+    /// Since when only this leader's connections have kept the partition from committing.
+    isolated_since: Option<Instant>,
 }
 
 /// An ISR change that the leader has proposed to the controller in the current partition epoch, and the time at which
@@ -145,6 +147,7 @@ impl Leader {
             lag: LagTracker::default(),
             storage_errors: None,
             no_handover_until: None,
+            isolated_since: None,
         }
     }
 
@@ -262,7 +265,7 @@ impl Leader {
 
     /// Returns true if the leader needs its periodic replication check (tick), in any of these cases:
     ///
-    /// - An ISR change is pending.
+    /// - An ISR change is pending, or the leader was isolated at the last check.
     /// - The leader's log has unflushed records.
     /// - A follower in the ISR is not up to date, or has reported a storage error.
     /// - A follower outside the ISR is not fenced, so it could rejoin.
@@ -271,7 +274,7 @@ impl Leader {
             true => it.durable_end == Some(log.end) && !it.has_storage_error && !it.needs_append(high_watermark, log),
             false => it.is_fenced,
         };
-        self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
+        self.request.is_some() || self.is_isolated() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
     /// Returns true if the leader may serve clients, because it is sure that no other leader has been elected. That
@@ -459,9 +462,36 @@ impl Leader {
         let Some(successor) = self.in_isr().find(is_fit).filter(|_| is_due && self.request.is_none()) else {
             return false;
         };
-        let isr = vec![(successor.peer.broker, successor.peer.incarnation)];
-        self.request = Some(PendingIsrChange { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
+        self.propose_successor(now, successor.peer);
         true
+    }
+
+    /// Queues a request to move leadership to an electable follower, if this leader has been isolated for `delay`.
+    /// Returns true if a request was queued.
+    ///
+    /// A leader is isolated if its ISR is too small to commit, while the unfenced followers that it cannot reach would
+    /// be enough by themselves. Those followers may still reach each other.
+    pub(super) fn request_handover_if_isolated(&mut self, now: Instant, lease: &LeaderLease, delay: Duration) -> bool {
+        let unreachable = || self.followers.iter().filter(|it| !it.is_fenced && !lease.is_in_contact(now, it.peer));
+        let is_isolated =
+            !self.has_enough_replicas() && lease.has_controller(now) && unreachable().count() >= self.min_isr;
+        if !is_isolated {
+            self.isolated_since = None;
+            return false;
+        }
+        let is_due = now.since(*self.isolated_since.get_or_insert(now)) >= delay && self.request.is_none();
+        let Some(successor) = unreachable().find(|it| is_due && (it.is_in_isr || it.is_in_elr)) else { return false };
+        self.propose_successor(now, successor.peer);
+        true
+    }
+
+    pub(super) fn is_isolated(&self) -> bool {
+        self.isolated_since.is_some()
+    }
+
+    fn propose_successor(&mut self, now: Instant, successor: BrokerIncarnation) {
+        let isr = vec![(successor.broker, successor.incarnation)];
+        self.request = Some(PendingIsrChange { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
     }
 
     /// Returns the ISR change that the leader should send to the controller now, if any.

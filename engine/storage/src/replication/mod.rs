@@ -129,6 +129,9 @@ pub struct Replica {
     /// The number of times that this replica has asked to resign leadership because of a slow or failing disk. Used
     /// for backoff between such requests. Reset when it appends records as leader.
     handovers: u32,
+    /// The number of times that this replica has asked to resign as an isolated leader, since the ISR last had its
+    /// minimum size.
+    isolated_handovers: u8,
     /// True while the disk that this replica needs completes no writes.
     is_disk_hung: bool,
 }
@@ -156,6 +159,7 @@ impl Replica {
             is_unelectable: false,
             deposed: Vec::new(),
             handovers: 0,
+            isolated_handovers: 0,
             is_disk_hung: false,
         }
     }
@@ -174,6 +178,9 @@ impl Replica {
             return;
         }
         self.observe_unclean_epoch(state.unclean_epoch, log);
+        if state.isr.len() >= state.effective_min_isr(metadata.min_insync_replicas) {
+            self.isolated_handovers = 0;
+        }
         let is_first = matches!(self.role, Role::Unregistered);
         (self.applied_epoch, self.is_unelectable) =
             (state.leader_epoch, state.electable().all(|broker| broker != self.own.broker));
@@ -389,6 +396,18 @@ impl Replica {
             _ => leader.on_response(now, from, response, log, timeouts),
         }
         self.advance_high_watermark(log);
+    }
+
+    /// Returns true if this leader cannot commit because it cannot reach its followers. If that lasts for
+    /// [`ReplicationTimeouts::lag`], the next [`Replica::isr_change`] asks for a successor (rule R24 in
+    /// `engine/docs/replication.md`). The delay doubles with each request, because all replicas may be isolated.
+    pub fn check_isolation(&mut self, now: Instant, lease: &LeaderLease, timeouts: ReplicationTimeouts) -> bool {
+        let Role::Leader(leader) = &mut self.role else { return false };
+        let delay = timeouts.lag * (1 << u32::from(self.isolated_handovers).min(MAX_HANDOVER_BACKOFF_SHIFT));
+        if leader.request_handover_if_isolated(now, lease, delay) {
+            self.isolated_handovers = self.isolated_handovers.saturating_add(1);
+        }
+        leader.is_isolated()
     }
 
     /// Returns the ISR change to send to the controller now, if any. Call it after follower responses, and several

@@ -84,7 +84,10 @@ impl Shard {
         if !removed.is_empty() {
             self.remove_topics(&removed).await?;
         }
-        self.removal.wait_for_free_names(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
+        if let Some(cluster) = &self.cluster {
+            let topics = delta.topics.iter().filter_map(|id| image.topics.get(id));
+            self.removal.wait_for_free_names(topics, cluster.timeouts.lag).await;
+        }
         // A replica must know the remote tier before it leads.
         let pointers = delta.pointers.iter().map(|&(topic_id, partition)| PartitionId { topic_id, partition });
         YieldBudget::new(&self.context.io).map(pointers.clone(), |id| self.apply_pointer(image, id)).await;
@@ -220,7 +223,8 @@ impl Shard {
             || self.store.data_dirs.least_loaded(&is_cordoned),
             |found| self.store.data_dirs.assign(found.data_dir),
         );
-        let name = match found.is_some_and(|found| found.has_alternate_name) {
+        let is_occupied = || self.removal.occupied_since(topic).is_some();
+        let name = match found.map_or_else(is_occupied, |found| found.has_alternate_name) {
             true => fallback_name(id),
             false => format!("{}-{}", topic.name, id.partition),
         };

@@ -526,14 +526,20 @@ impl Shard {
     fn tick_leader(&self, id: PartitionId) {
         let cluster = self.cluster();
         let lease_expired = self.with_replica(id, |replicated, log| {
-            if let Some(change) = replicated.replica.isr_change(self.context.io.now(), log, cluster.timeouts) {
+            let now = self.context.io.now();
+            let contacts = &cluster.lease_state.contacts;
+            let is_isolated = replicated.replica.check_isolation(now, &contacts.borrow(), cluster.timeouts);
+            if let Some(change) = replicated.replica.isr_change(now, log, cluster.timeouts) {
                 // A hung disk is logged once, and not for each of its partitions.
                 if let Some(successor) = change.successor().filter(|_| !replicated.replica.is_disk_hung()) {
+                    let reason = match is_isolated {
+                        true => "this broker cannot reach enough followers",
+                        false => "this broker's disk is full, failing or slow",
+                    };
                     tracing::warn!(
                         partition = %self.context.partition_name(id),
                         successor,
-                        "this broker's disk is full, failing or slow; transferring partition leadership to another \
-                         replica"
+                        "{reason}; transferring partition leadership to another replica"
                     );
                 }
                 cluster.isr_changes.borrow_mut().insert(id, change);

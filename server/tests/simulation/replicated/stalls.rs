@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use engine::io::sim::CrashKind;
+use engine::io::sim::{CrashKind, Faults, World};
 use engine::io::{Class, Io};
 use engine::memory::Class as Memory;
 use engine::protocol::ErrorCode;
@@ -12,10 +12,12 @@ use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopic
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use futures_lite::future::or;
+use testkit::TestRng;
 
 use super::known::{Record, Topic, TopicPartition};
 use super::load::{self, Clients};
 use super::ms;
+use super::nemesis::Nemesis;
 use super::scenarios::{run_scenario, with_three_idle};
 use super::scripted::{ScenarioClient, TOPIC_RESOURCE};
 use crate::clients::error;
@@ -196,6 +198,15 @@ fn voter_with_hung_disk_turns_clients_away_even_if_not_a_leader() {
 
 #[test]
 fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
+    delete_topic_on_hung_disk(false);
+}
+
+#[test]
+fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_recreation() {
+    delete_topic_on_hung_disk(true);
+}
+
+fn delete_topic_on_hung_disk(recreates: bool) {
     with_three_idle(1, Topic::Short, |cluster, clients, _| {
         let [kept, deleted] =
             [Topic::Short, Topic::Risky].map(|topic| ScenarioClient { cluster, clients, partition_id: (topic, 0) });
@@ -216,6 +227,10 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
                 .then_some(())
                 .ok_or(ConnectionLost)
         });
+        let hung_since = cluster.world.now();
+        if recreates {
+            deleted.retry(async |clients, router, partition_id| clients.create(router, partition_id.0.name()).await);
+        }
         kept.request_replicas(vec![2, 1, 3]);
         cluster.world.run_for(ms(1_000));
         // The broker must learn that it is the leader before it can hand leadership over.
@@ -225,8 +240,43 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
                 .await?;
             is_acknowledged(&reply)
         });
+        let offset = |broker: &Broker| broker.stats().iter().map(|it| it.replication.metadata_offset.get()).max();
+        let is_current = || offset(&cluster.brokers()[1]) == offset(&cluster.brokers()[0]);
+        assert!(cluster.world.run_until(ms(10_000), is_current), "the broker applies no metadata");
+        assert!(cluster.world.now().since(hung_since) < ms(40_000));
         cluster.world.run_for(ms(70_000));
+        if recreates {
+            deleted.move_to(&[2, 1, 3], 3);
+        }
     });
+}
+
+#[test]
+fn a_leader_that_reaches_no_follower_hands_over() {
+    crate::init_logging();
+    let mut rng = TestRng::new(1, 0);
+    let options = (0..4).map(|_| super::broker_options(&mut rng)).collect();
+    let cluster = &super::cluster_of(World::new(1, Faults::none()), options);
+    cluster.form_cluster(1);
+    let clients = &Clients::new(1, super::addresses(cluster), &[Topic::Kept], (3, 3), &mut rng);
+    clients.runs_admin.set(false);
+    clients.min_insync.set(2);
+    let mut nemesis = Nemesis::new(cluster, clients, rng);
+    nemesis.begin();
+    let partition_id = (Topic::Kept, 0);
+    ScenarioClient { cluster, clients, partition_id }.move_to(&[2, 3, 4], 3);
+    let leader = cluster.brokers()[1].broker;
+    for follower in &cluster.brokers()[2..] {
+        cluster.world.block_link(leader, follower.broker);
+        cluster.world.block_link(follower.broker, leader);
+    }
+    cluster.world.run_for(ms(5_000));
+    let end = || clients.known.borrow().end(partition_id);
+    let before = end();
+    assert!(cluster.world.run_until(ms(30_000), || end() > before), "nothing commits: {}", nemesis.describe_state());
+    cluster.world.heal();
+    nemesis.quiesce();
+    super::sweep(cluster, clients);
 }
 
 /// librdkafka fails all queued records of a topic that a broker reports as unknown.

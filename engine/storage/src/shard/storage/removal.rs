@@ -4,8 +4,9 @@
 //! original name immediately. The metadata change completes once the rename is durable. The files are deleted
 //! afterwards, through the [`Trash`].
 //!
-//! In a cluster, applying metadata waits only a limited time for the rename, unless a new topic reuses the name. A
-//! broker with a hung disk must still learn which partitions it leads, so that it can hand them over.
+//! In a cluster, applying metadata waits only a limited time for the rename. A broker with a hung disk must still
+//! learn which partitions it leads, so that it can hand them over. If the rename is still pending after that time, a new
+//! topic of the same name uses the fallback directories.
 //!
 //! A directory that cannot be renamed or unlinked affects nothing else. It stays until a later startup removes it, and
 //! a new topic of the same name uses a different directory (see [`directory`]).
@@ -13,7 +14,7 @@
 //! Invariant: a renamed directory left by a crash is removed at the next startup.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -25,7 +26,7 @@ use futures_lite::future::or;
 use super::LogStore;
 use crate::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
 use crate::io::local::Notify;
-use crate::io::{Class, Io};
+use crate::io::{Class, Instant, Io};
 use crate::log::PartitionId;
 use crate::log::partition::{SharedLog, directory};
 use crate::log::segment::trash::Trash;
@@ -49,9 +50,9 @@ pub(crate) struct Removal {
     removed: RefCell<Vec<PartitionId>>,
     /// True if the in-memory cache may still hold the tails (most recent batches) of deleted partitions' logs.
     has_stale_tails: Cell<bool>,
-    /// Names of deleted topics whose partition directories are being renamed. A directory is renamed before it is
-    /// deleted, so that a new topic can use its name.
-    renaming: RefCell<BTreeSet<String>>,
+    /// The names and ids of the deleted topics whose partition directories are being renamed, each with the time of its
+    /// deletion. A directory is renamed before it is deleted, so that a new topic can use its name.
+    renaming: RefCell<BTreeMap<(String, Uuid), Instant>>,
     rename_done: Notify,
     /// Directories of deleted partitions that are waiting to be removed from disk.
     to_delete: RefCell<VecDeque<PathBuf>>,
@@ -102,12 +103,13 @@ impl Removal {
     ) -> io::Result<()> {
         let Some(max_wait) = max_wait else { return self.rename_all_for_deletion(logs).await };
         let (this, image) = (self.clone(), self.context.image());
-        let names: Vec<String> = topics.iter().filter_map(|id| Some(image.topics.get(id)?.name.clone())).collect();
+        let names: Vec<_> = topics.iter().filter_map(|id| Some((image.topics.get(id)?.name.clone(), *id))).collect();
         let is_stuck = !self.renaming.borrow().is_empty();
-        self.renaming.borrow_mut().extend(names.clone());
+        let now = self.context.io.now();
+        self.renaming.borrow_mut().extend(names.iter().map(|name| (name.clone(), now)));
         self.context.io.spawn(Class::Foreground, async move {
             match this.rename_all_for_deletion(logs).await {
-                Ok(()) => names.iter().for_each(|name| drop(this.renaming.borrow_mut().take(name))),
+                Ok(()) => names.iter().for_each(|name| _ = this.renaming.borrow_mut().remove(name)),
                 Err(error) => this.context.failure.set(format!("disk error while deleting a topic: {error}")),
             }
             this.rename_done.notify();
@@ -119,20 +121,24 @@ impl Removal {
         Ok(())
     }
 
-    /// Waits until the directory names for the new `topics` are free. A deleted topic of the same name occupies them
-    /// until its directories have been renamed for deletion.
+    /// If a deleted topic still occupies the directory names of `topic`, returns the time of its deletion.
+    pub(in crate::shard) fn occupied_since(&self, topic: &Topic) -> Option<Instant> {
+        let renaming = self.renaming.borrow();
+        let later = renaming.range((topic.name.clone(), Uuid::ZERO)..);
+        later.take_while(|((name, _), _)| *name == topic.name).map(|(_, since)| *since).min()
+    }
+
+    /// Waits until the directory names for the new `topics` are free, or have been occupied for `max_wait`.
     pub(in crate::shard) async fn wait_for_free_names(
         &self,
         topics: impl Iterator<Item = &Arc<Topic>>,
-    ) -> io::Result<()> {
+        max_wait: Duration,
+    ) {
         for topic in topics {
-            let is_free = || (!self.renaming.borrow().contains(&topic.name)).then_some(Ok(()));
-            or(self.rename_done.wait_until(is_free), async {
-                Err(io::Error::other(self.context.failure.wait().await))
-            })
-            .await?;
+            let Some(since) = self.occupied_since(topic) else { continue };
+            let is_free = || self.occupied_since(topic).is_none().then_some(());
+            or(self.rename_done.wait_until(is_free), self.context.io.sleep_until(since + max_wait)).await;
         }
-        Ok(())
     }
 
     async fn rename_all_for_deletion(&self, logs: Vec<(PartitionId, SharedLog)>) -> io::Result<()> {

@@ -145,8 +145,8 @@ impl Advice {
             ),
             Limit::ProducerBytes => (
                 "a shard's memory for producer state",
-                "the longest-idle producers expire early, so their retries can be stored twice",
-                "Make applications reuse their producers, lower producer.id.expiration.ms, or increase --memory",
+                "a producer's first batch in a partition receives NOT_ENOUGH_REPLICAS or REQUEST_TIMED_OUT",
+                "Make applications reuse their producers, lower producer.id.expiration.min.ms, or increase --memory",
             ),
             Limit::OpenTransactions => (
                 "a shard's open transactions",

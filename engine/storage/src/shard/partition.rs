@@ -674,6 +674,10 @@ impl Partition {
             if let Some(reason) = refusal.filter(|_| !matches!(check, SequenceCheck::Duplicate(_))) {
                 return policy_violation(reason);
             }
+            if let Err(error) = log.producers().admit(producer.id, check) {
+                self.role.rejections.record(producer.id, producer.epoch, producer.base_sequence);
+                return rejected(error);
+            }
             match check {
                 SequenceCheck::Append => {
                     if !log.producers().contains(producer.id)
@@ -711,6 +715,9 @@ impl Partition {
         let view = BatchView::parse(&batch.batch).expect("a validated batch must parse");
         let timestamp = batch.pending_timestamp_type.map(|timestamp_type| (timestamp_type, batch.max_timestamp));
         let appended = log.append_with(journal, &view, self.role.epoch, 0, timestamp);
+        if let Some(producer) = &batch.producer {
+            log.producers().protect(producer.id);
+        }
         self.sample_state.count_produced(batch.record_count, batch.batch.len());
         if batch.is_transactional {
             self.role.verifications.on_transaction_opened(view.producer_id());

@@ -22,6 +22,7 @@ pub(super) mod tails;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::context::ShardContext;
 use crate::io::local::Notify;
@@ -75,6 +76,8 @@ impl LogStore {
         descriptors: SegmentDescriptors,
     ) -> LogStore {
         let drained = Notify::default();
+        let retry_window_ms = context.image().broker_values(&context.settings).number("producer.id.expiration.min.ms");
+        let retry_window = Duration::from_millis(retry_window_ms.unsigned_abs());
         LogStore {
             data_dirs,
             journal_disk,
@@ -83,7 +86,7 @@ impl LogStore {
             open_files: OpenFileSlots::new(descriptors.active, &context.memory_budget, drained.clone()),
             descriptors,
             tails: Tails::new(context),
-            producers: ProducerMemory::new(context.io.clone(), &context.memory_budget),
+            producers: ProducerMemory::new(context.io.clone(), &context.memory_budget, retry_window),
             lag_memory: SpareMemory::new(&context.memory_budget, Memory::Lag),
             dirty_logs: DirtyLogs::default(),
             log_start_advanced: Notify::default(),

@@ -342,17 +342,24 @@ fn producers() {
     observe(&[], |observer, mut client| async move {
         client.create_topic("t", PARTITIONS).await;
         observer.assert_quiet(Limit::ProducerBytes).await;
-        let (mut active, mut offsets) = (Producer { sequence: -1, ..Producer::default() }, Ok(Vec::new()));
-        for id in 1..200 {
-            if id % 50 == 1 {
-                active.sequence += 1;
-                offsets = active.send(&mut client).await;
-            }
-            Producer { id, ..Producer::default() }.send(&mut client).await.expect("new producers are accepted");
+        let mut first = Producer::default();
+        let offsets = first.send(&mut client).await.expect("there is memory");
+        let mut last = Ok(Vec::new());
+        for id in 1..400 {
+            last = Producer { id, ..Producer::default() }.send(&mut client).await;
         }
-        observer.assert_reached(Limit::ProducerBytes, "producer.id.expiration.ms").await;
-        assert!(offsets.is_ok());
-        assert_eq!(active.send(&mut client).await, offsets, "an active producer's retry is still a duplicate");
+        assert_eq!(first.send(&mut client).await, Ok(offsets), "the oldest producer's retry is a duplicate");
+        assert_eq!(last, Err(E::NotEnoughReplicas.code()));
+        observer.assert_reached(Limit::ProducerBytes, "producer.id.expiration.min.ms").await;
+        first.sequence += 1;
+        first.send(&mut client).await.expect("a known producer continues");
+        // Idle producers are evicted, although they have not reached producer.id.expiration.ms.
+        for round in 1..5 {
+            observer.io.sleep(Duration::from_secs(310)).await;
+            for id in (round * 1_000..).take(40) {
+                Producer { id, ..Producer::default() }.send(&mut client).await.expect("new producers are accepted");
+            }
+        }
     });
 }
 

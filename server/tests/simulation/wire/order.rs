@@ -351,7 +351,7 @@ fn producer_state_survives_many_producers_and_restarts() {
 
 #[test]
 fn producer_state_is_evicted_at_memory_limit() {
-    let broker = TestBroker::with_memory(6, 2 * MIN_MEMORY_PER_CORE, &[]);
+    let broker = TestBroker::with_memory(6, 2 * MIN_MEMORY_PER_CORE, &[("producer.id.expiration.min.ms", "5000")]);
     let mut size = 0;
     for round in 0..4 {
         broker.run_client(|io, address| async move {
@@ -359,7 +359,10 @@ fn producer_state_is_evicted_at_memory_limit() {
             if round == 0 {
                 client.create_topic("t", 1).await;
             }
-            produce_from_each(&mut client, 10_000 * round..10_000 * (round + 1), 10_000 * round).await;
+            for first in (10_000 * round..).step_by(2_500).take(4) {
+                io.sleep(Duration::from_secs(10)).await;
+                produce_from_each(&mut client, first..first + 2_500, first).await;
+            }
             // The newest producer must not have been evicted.
             let request = client.frame(&produce_as(10_000 * (round + 1) - 1, 0), 12);
             client.send(request).await;

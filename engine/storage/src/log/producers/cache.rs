@@ -6,6 +6,11 @@
 //! As in Kafka, a producer expires after being idle for `producer.id.expiration.ms`. It is evicted earlier only when
 //! memory is full, least recently used first. A linked list in order of last use makes both operations constant time.
 //!
+//! A producer may repeat a batch during the *retry window*, `producer.id.expiration.min.ms`. A leader therefore
+//! *protects* each producer for that long after its last batch. Protected producers have their own list, and are never
+//! evicted. When that list is full, new producers are refused. A follower cannot refuse a producer, so it may have to
+//! evict one within its window. [`ProducerStore::evict`] reports that, and the partition then does not guess.
+//!
 //! Invariant: a producer that must not be evicted, such as one with an open transaction, is *pinned*. It counts towards
 //! the limit but is not linked into the list.
 
@@ -22,6 +27,9 @@ use crate::stats::limits::Limit;
 /// new producers cannot starve them.
 const KNOWN_PRODUCER_RESERVE_DIVISOR: usize = 16;
 
+/// This fraction of the capacity always remains for entries that are neither pinned nor protected.
+const MIN_EVICTABLE_DIVISOR: usize = 32;
+
 /// Limits the memory that one CPU core uses for producer state, by evicting the least recently used producers. Clones
 /// refer to the same tracker.
 ///
@@ -35,6 +43,9 @@ struct Inner {
     order: RefCell<LruList>,
     /// The number of producers whose state must stay in memory, for example because they have an open transaction.
     pinned: Cell<usize>,
+    /// The number of protected producers, including those that are also pinned.
+    protected: Cell<usize>,
+    retry_window: Duration,
 }
 
 struct CoreBudget {
@@ -48,6 +59,12 @@ impl CoreBudget {
     fn max_pinned(&self) -> usize {
         self.limit / 2 / PRODUCER_BYTES
     }
+
+    /// Returns the number of protected producers from which new producers are refused. So many fit into the limit even
+    /// if each has a second copy of its state.
+    fn max_protected(&self) -> usize {
+        self.max_pinned() + self.limit / KNOWN_PRODUCER_RESERVE_DIVISOR / PRODUCER_BYTES
+    }
 }
 
 /// A handle to a producer's entry in the LRU list.
@@ -58,20 +75,20 @@ pub(crate) struct LruHandle(u32);
 /// memory.
 pub(crate) trait ProducerStore {
     /// Removes a producer's state to free memory. Returns the producer's handle in the LRU list and the number of bytes
-    /// freed.
+    /// freed. `retries_until` is the end of the producer's retry window, if that has not passed.
     ///
     /// Implementations must not unregister the producer from `ProducerMemory`. It calls this method and does that
     /// itself.
-    fn evict(&self, producer_id: i64) -> (LruHandle, usize);
+    fn evict(&self, producer_id: i64, retries_until: Option<Instant>) -> (LruHandle, usize);
 }
 
 impl ProducerMemory {
     /// Creates the memory tracker for one core's producer state. Its limit is the part of `memory` assigned to
     /// `Producers`.
-    pub(crate) fn new(io: Io, memory: &MemoryBudget) -> ProducerMemory {
+    pub(crate) fn new(io: Io, memory: &MemoryBudget, retry_window: Duration) -> ProducerMemory {
         let limit = memory.limit(Class::Producers);
         let core = CoreBudget { io, limit, reservation: RefCell::new(memory.empty_reservation(Class::Producers)) };
-        ProducerMemory(Rc::new(Inner { core: Some(core), ..Inner::default() }))
+        ProducerMemory(Rc::new(Inner { core: Some(core), retry_window, ..Inner::default() }))
     }
 
     /// Starts tracking the memory of a producer's state, and returns the producer's handle in the LRU list.
@@ -104,7 +121,44 @@ impl ProducerMemory {
     pub(crate) fn unregister(&self, handle: LruHandle, bytes: usize) {
         self.resize(bytes, 0);
         self.detach(handle);
-        self.0.order.borrow_mut().remove(handle);
+        let mut order = self.0.order.borrow_mut();
+        self.0.protected.update(|count| count - usize::from(order.at(handle).is_protected));
+        order.remove(handle);
+    }
+
+    /// Returns true if a leader can protect one more producer, and otherwise counts the rejection.
+    pub(crate) fn admit_producer(&self) -> bool {
+        let Some(core) = &self.0.core else { return true };
+        if planted!(ProducersWithoutBound) {
+            return true;
+        }
+        self.end_protection(self.now());
+        let is_admitted = self.0.protected.get() < core.max_protected();
+        if !is_admitted {
+            core.io.stats().limits[Limit::ProducerBytes].count_reached(1);
+        }
+        is_admitted
+    }
+
+    /// Keeps a producer that was just used from eviction until it has been idle for the retry window. Does nothing if
+    /// too many producers are protected.
+    pub(crate) fn protect(&self, handle: LruHandle) {
+        let mut order = self.0.order.borrow_mut();
+        let has_capacity = self.0.core.as_ref().is_some_and(|core| self.0.protected.get() < core.max_protected());
+        if has_capacity && !order.at(handle).is_protected {
+            order.set_protected(handle, true);
+            self.0.protected.update(|count| count + 1);
+        }
+    }
+
+    /// Makes the producers evictable whose retry window has passed.
+    fn end_protection(&self, now: Instant) {
+        let mut order = self.0.order.borrow_mut();
+        while order.oldest(true).is_some_and(|oldest| now.since(oldest.last_used) >= self.0.retry_window) {
+            let handle = order.protected.oldest;
+            order.set_protected(handle, false);
+            self.0.protected.update(|count| count - 1);
+        }
     }
 
     /// Evicts the state of the least recently used producers until memory use is within the limit.
@@ -124,19 +178,23 @@ impl ProducerMemory {
         let min_count = if pinned > capacity / 2 { pinned + capacity / 4 } else { 0 };
         while core.reservation.borrow().bytes() > core.limit
             && self.0.order.borrow().len() > min_count
-            && self.evict_oldest()
+            && self.0.order.borrow().evictable.len > capacity / MIN_EVICTABLE_DIVISOR
         {
-            core.io.stats().limits[Limit::ProducerBytes].count_reached(1);
+            self.evict_oldest(false, self.0.retry_window);
         }
     }
 
     /// Removes up to `max_count` producers that have been idle for `expiration`. Returns true if more may be due.
     pub(crate) fn expire_idle(&self, expiration: Duration, max_count: usize) -> bool {
-        let is_due = || {
-            let last_used = self.0.order.borrow().oldest().map(|oldest| oldest.last_used);
-            last_used.is_some_and(|last_used| self.now().since(last_used) >= expiration)
+        let now = self.now();
+        let is_due = |is_protected: &bool| {
+            self.0.order.borrow().oldest(*is_protected).is_some_and(|oldest| now.since(oldest.last_used) >= expiration)
         };
-        (0..max_count).all(|_| is_due() && self.evict_oldest())
+        for _ in 0..max_count {
+            let Some(is_protected) = [false, true].into_iter().find(is_due) else { return false };
+            self.evict_oldest(is_protected, Duration::ZERO);
+        }
+        true
     }
 
     /// Returns true if so many producers are pinned in memory that no new producer may open a transaction.
@@ -159,22 +217,26 @@ impl ProducerMemory {
         is_admitted
     }
 
-    /// Publishes the use of the memory and the number of pinned producers.
+    /// Publishes the memory of the protected producers, and the number of pinned producers.
     pub(crate) fn sample_limits(&self) {
         let Some(core) = &self.0.core else { return };
         let limits = &core.io.stats().limits;
-        limits[Limit::ProducerBytes].sample(core.reservation.borrow().bytes(), core.limit);
+        self.end_protection(self.now());
+        limits[Limit::ProducerBytes]
+            .sample(self.0.protected.get() * PRODUCER_BYTES, core.max_protected() * PRODUCER_BYTES);
         limits[Limit::OpenTransactions].sample(self.0.pinned.get(), core.max_pinned());
     }
 
-    fn evict_oldest(&self) -> bool {
-        let oldest = self.0.order.borrow().oldest().map(|oldest| (oldest.owner.clone(), oldest.producer_id));
-        let Some((owner, producer_id)) = oldest else { return false };
-        let owner =
-            owner.and_then(|owner| owner.upgrade()).expect("a log unregisters its producers when it is dropped");
-        let (handle, bytes) = owner.evict(producer_id);
+    /// Evicts the oldest producer of a list that is not empty.
+    fn evict_oldest(&self, is_protected: bool, retry_window: Duration) {
+        let order = self.0.order.borrow();
+        let oldest = order.oldest(is_protected).expect("the list has a producer to evict");
+        let owner = oldest.owner.as_ref().and_then(Weak::upgrade);
+        let owner = owner.expect("a log unregisters its producers when it is dropped");
+        let retries_until = Some(oldest.last_used + retry_window).filter(|until| self.now() < *until);
+        let (handle, bytes) = owner.evict(oldest.producer_id, retries_until);
+        drop(order);
         self.unregister(handle, bytes);
-        true
     }
 
     /// Takes a producer out of the LRU list. A pinned (non-evictable) producer is not in that list, so the count of
@@ -188,7 +250,11 @@ impl ProducerMemory {
     fn attach(&self, handle: LruHandle, pinned: bool) {
         match pinned {
             true => self.0.pinned.set(self.0.pinned.get() + 1),
-            false => self.0.order.borrow_mut().link(handle, self.now()),
+            false => {
+                let now = self.now();
+                self.end_protection(now);
+                self.0.order.borrow_mut().link(handle, now);
+            }
         }
     }
 
@@ -201,17 +267,34 @@ impl ProducerMemory {
         }
     }
 
-    fn now(&self) -> Instant {
+    /// Counts a batch that was refused because its producer may have been evicted.
+    pub(super) fn count_refusal(&self) {
+        self.0.core.iter().for_each(|core| core.io.stats().limits[Limit::ProducerBytes].count_reached(1));
+    }
+
+    pub(super) fn retry_window(&self) -> Duration {
+        self.0.retry_window
+    }
+
+    pub(super) fn now(&self) -> Instant {
         self.0.core.as_ref().map_or(Instant::default(), |core| core.io.now())
     }
 }
 
-/// A doubly linked list in order of last use, stored in a vector.
+/// Two doubly linked lists in order of last use, stored in one vector. An entry whose protection ends becomes the newest
+/// evictable one, so that list is ordered only to within the retry window.
+#[derive(Default)]
 struct LruList {
     entries: Vec<Entry>,
     free: Vec<LruHandle>,
+    evictable: ListEnds,
+    protected: ListEnds,
+}
+
+struct ListEnds {
     oldest: LruHandle,
     newest: LruHandle,
+    len: usize,
 }
 
 struct Entry {
@@ -223,14 +306,15 @@ struct Entry {
     older: LruHandle,
     newer: LruHandle,
     is_linked: bool,
+    is_protected: bool,
 }
 
 /// The null link at both ends of the list.
 const NIL: LruHandle = LruHandle(u32::MAX);
 
-impl Default for LruList {
-    fn default() -> LruList {
-        LruList { entries: Vec::new(), free: Vec::new(), oldest: NIL, newest: NIL }
+impl Default for ListEnds {
+    fn default() -> ListEnds {
+        ListEnds { oldest: NIL, newest: NIL, len: 0 }
     }
 }
 
@@ -244,13 +328,28 @@ impl LruList {
         self.entries.len() - self.free.len()
     }
 
-    fn oldest(&self) -> Option<&Entry> {
-        self.entries.get(self.oldest.0 as usize)
+    fn oldest(&self, is_protected: bool) -> Option<&Entry> {
+        let list = if is_protected { &self.protected } else { &self.evictable };
+        self.entries.get(list.oldest.0 as usize)
+    }
+
+    fn list_of(&mut self, handle: LruHandle) -> &mut ListEnds {
+        if self.at(handle).is_protected { &mut self.protected } else { &mut self.evictable }
+    }
+
+    fn set_protected(&mut self, handle: LruHandle, is_protected: bool) {
+        let was_linked = self.unlink(handle);
+        self.at(handle).is_protected = is_protected;
+        if was_linked {
+            let last_used = self.at(handle).last_used;
+            self.link(handle, last_used);
+        }
     }
 
     fn add(&mut self, owner: Weak<dyn ProducerStore>, producer_id: i64) -> LruHandle {
         let (older, newer, last_used) = (NIL, NIL, Instant::default());
-        let entry = Entry { owner: Some(owner), producer_id, last_used, older, newer, is_linked: false };
+        let entry =
+            Entry { owner: Some(owner), producer_id, last_used, older, newer, is_linked: false, is_protected: false };
         if let Some(handle) = self.free.pop() {
             *self.at(handle) = entry;
             return handle;
@@ -268,9 +367,10 @@ impl LruList {
     }
 
     fn link(&mut self, handle: LruHandle, last_used: Instant) {
-        let older = std::mem::replace(&mut self.newest, handle);
+        self.list_of(handle).len += 1;
+        let older = std::mem::replace(&mut self.list_of(handle).newest, handle);
         match older {
-            NIL => self.oldest = handle,
+            NIL => self.list_of(handle).oldest = handle,
             older => self.at(older).newer = handle,
         }
         let entry = self.at(handle);
@@ -282,12 +382,13 @@ impl LruList {
         let entry = self.at(handle);
         let (older, newer, was_linked) = (entry.older, entry.newer, std::mem::take(&mut entry.is_linked));
         if was_linked {
+            self.list_of(handle).len -= 1;
             match older {
-                NIL => self.oldest = newer,
+                NIL => self.list_of(handle).oldest = newer,
                 older => self.at(older).newer = newer,
             }
             match newer {
-                NIL => self.newest = older,
+                NIL => self.list_of(handle).newest = older,
                 newer => self.at(newer).older = older,
             }
         }

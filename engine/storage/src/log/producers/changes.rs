@@ -18,6 +18,8 @@ use crate::record::control::EndTransactionMarker;
 const IS_SNAPSHOT: u8 = 1;
 /// A flag in the same byte: a list of revoked transactions follows.
 const HAS_REVOKED: u8 = 2;
+/// A flag in the same byte: the range of the producer ids that were evicted early follows.
+const HAS_EVICTED: u8 = 4;
 
 /// The sequences and offsets of one appended batch, kept to detect duplicates.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -202,6 +204,8 @@ pub struct ProducerChanges {
     known: BTreeMap<i64, Arc<Producer>>,
     /// All revoked transactions, whether or not this is a snapshot.
     pub(in crate::log) revoked: Vec<RevokedTransaction>,
+    /// The lowest and the highest id of the producers that were evicted although they may still repeat a batch.
+    pub(super) evicted: Option<(i64, i64)>,
 }
 
 impl Default for ProducerChanges {
@@ -214,7 +218,7 @@ impl Default for ProducerChanges {
 
 impl ProducerChanges {
     pub(in crate::log) fn new(is_snapshot: bool, removed: Vec<i64>) -> ProducerChanges {
-        ProducerChanges { is_snapshot, removed, known: BTreeMap::new(), revoked: Vec::new() }
+        ProducerChanges { is_snapshot, removed, known: BTreeMap::new(), revoked: Vec::new(), evicted: None }
     }
 
     pub(super) fn add(&mut self, producer_id: i64, producer: Arc<Producer>) {
@@ -272,14 +276,18 @@ impl ProducerChanges {
         later.removed.iter().for_each(|id| drop(self.known.remove(id)));
         self.known.extend(later.known);
         self.revoked = later.revoked;
+        self.evicted = later.evicted;
     }
 
     pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
-        let snapshot_flag = if self.is_snapshot { IS_SNAPSHOT } else { 0 };
-        if self.revoked.is_empty() {
-            out.put_u8(snapshot_flag);
-        } else {
-            out.put_u8(snapshot_flag | HAS_REVOKED);
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let contents = flag(self.evicted.is_some(), HAS_EVICTED) | flag(!self.revoked.is_empty(), HAS_REVOKED);
+        out.put_u8(flag(self.is_snapshot, IS_SNAPSHOT) | contents);
+        if let Some((min_id, max_id)) = self.evicted {
+            out.put_i64_le(min_id);
+            out.put_i64_le(max_id);
+        }
+        if !self.revoked.is_empty() {
             out.put_u32_le(self.revoked.len() as u32);
             for revoked in &self.revoked {
                 out.put_i64_le(revoked.producer_id);
@@ -299,6 +307,10 @@ impl ProducerChanges {
     /// Decodes the changes at the start of `bytes` and advances past them. Returns `None` if they are malformed.
     pub fn decode(bytes: &mut &[u8]) -> Option<ProducerChanges> {
         let flags = bytes.try_get_u8().ok()?;
+        let evicted = match flags & HAS_EVICTED {
+            0 => None,
+            _ => Some((bytes.try_get_i64_le().ok()?, bytes.try_get_i64_le().ok()?)),
+        };
         let mut revoked = Vec::new();
         for _ in 0..if flags & HAS_REVOKED == 0 { 0 } else { bytes.try_get_u32_le().ok()? } {
             revoked.push(RevokedTransaction {
@@ -309,7 +321,8 @@ impl ProducerChanges {
         }
         let removed = bytes.try_get_u32_le().ok()?;
         let removed = (0..removed).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
-        let mut changes = ProducerChanges { revoked, ..ProducerChanges::new(flags & IS_SNAPSHOT != 0, removed) };
+        let mut changes =
+            ProducerChanges { revoked, evicted, ..ProducerChanges::new(flags & IS_SNAPSHOT != 0, removed) };
         for _ in 0..bytes.try_get_u32_le().ok()? {
             changes.known.insert(bytes.try_get_i64_le().ok()?, Arc::new(Producer::decode(bytes)?));
         }

@@ -26,6 +26,7 @@ use super::aborted::{AbortedTransaction, RevokedTransaction};
 use super::cache::{LruHandle, ProducerMemory, ProducerStore};
 pub(crate) use super::changes::ProducerBatch;
 use super::changes::{Producer, ProducerChanges};
+use crate::io::Instant;
 use crate::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
@@ -107,11 +108,29 @@ struct ProducerTable {
     revoked: Vec<RevokedTransaction>,
     /// The markers of `revoked` below this offset are in segments.
     revoked_drained_end: i64,
+    evicted: Option<Box<EarlyEvictions>>,
+}
+
+/// Summarizes the producers that were evicted although they may still repeat a batch.
+#[derive(Clone, Copy)]
+struct EarlyEvictions {
+    min_id: i64,
+    max_id: i64,
+    /// The end of the last of their retry windows. After a restart, it is `None` until [`ProducerStates::count_in`].
+    until: Option<Instant>,
 }
 
 impl ProducerStore for RefCell<ProducerTable> {
-    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
-        self.borrow_mut().evict(producer_id)
+    fn evict(&self, producer_id: i64, retries_until: Option<Instant>) -> (LruHandle, usize) {
+        let mut table = self.borrow_mut();
+        if retries_until.is_some() && table.newest(producer_id).is_some() {
+            let only = EarlyEvictions { min_id: producer_id, max_id: producer_id, until: retries_until };
+            let evicted = table.evicted.get_or_insert_with(|| Box::new(only));
+            evicted.min_id = evicted.min_id.min(producer_id);
+            evicted.max_id = evicted.max_id.max(producer_id);
+            evicted.until = evicted.until.max(retries_until);
+        }
+        table.evict(producer_id)
     }
 }
 
@@ -243,6 +262,8 @@ impl ProducerStates {
     pub(in crate::log) fn restore(mut saved: ProducerChanges) -> ProducerStates {
         let states = ProducerStates::default();
         states.states.borrow_mut().set_revoked(std::mem::take(&mut saved.revoked));
+        let evictions = |(min_id, max_id)| Box::new(EarlyEvictions { min_id, max_id, until: None });
+        states.states.borrow_mut().evicted = saved.evicted.map(evictions);
         for (id, producer) in saved.into_known() {
             states.insert(id, &producer, Some(producer.clone()));
         }
@@ -334,6 +355,9 @@ impl ProducerStates {
             self.memory.unregister(slot.lru_handle, slot.bytes());
         }
         self.memory = memory.clone();
+        if let Some(evicted) = &mut self.states.borrow_mut().evicted {
+            evicted.until.get_or_insert(memory.now() + memory.retry_window());
+        }
         for (id, slot) in &mut self.states.borrow_mut().slots {
             slot.lru_handle = memory.register(&self.states, *id, slot.is_pinned(), slot.bytes());
         }
@@ -393,6 +417,38 @@ impl ProducerStates {
             return SequenceCheck::Reject(ErrorCode::InvalidTxnState);
         }
         SequenceCheck::Append
+    }
+
+    /// Checks that the leader can tell whether a client's batch is a duplicate, now and at its retries. `check` is the
+    /// result of [`ProducerStates::check`].
+    ///
+    /// # Errors
+    /// Both errors are retriable.
+    /// - `REQUEST_TIMED_OUT` if the batch may be in the log, because its producer may have been evicted early.
+    /// - `NOT_ENOUGH_REPLICAS` if there is no memory for a new producer.
+    pub(crate) fn admit(&self, producer_id: i64, check: SequenceCheck) -> Result<(), ErrorCode> {
+        let is_new = !self.contains(producer_id);
+        // A producer that has returned after its eviction has lost its earlier batches.
+        let is_unmatched = is_new || check == SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber);
+        if is_unmatched && self.evicted_ids().is_some_and(|(min, max)| (min..=max).contains(&producer_id)) {
+            self.memory.count_refusal();
+            return Err(ErrorCode::RequestTimedOut);
+        }
+        if is_new && !self.memory.admit_producer() { Err(ErrorCode::NotEnoughReplicas) } else { Ok(()) }
+    }
+
+    /// Returns the lowest and the highest id of the evicted producers that may still repeat a batch.
+    fn evicted_ids(&self) -> Option<(i64, i64)> {
+        let evicted = &mut self.states.borrow_mut().evicted;
+        evicted.take_if(|it| it.until.is_some_and(|until| until <= self.memory.now()));
+        evicted.as_ref().map(|it| (it.min_id, it.max_id))
+    }
+
+    /// Keeps the state of a client whose batch the leader has just appended, for as long as it may repeat the batch.
+    pub(crate) fn protect(&self, producer_id: i64) {
+        if let Some(slot) = self.states.borrow().slots.get(&producer_id) {
+            self.memory.protect(slot.lru_handle);
+        }
     }
 
     /// Validates a transaction marker's producer epoch and coordinator epoch before it is appended.
@@ -534,6 +590,7 @@ impl ProducerStates {
             return;
         }
         self.states.borrow_mut().open.clear();
+        self.states.borrow_mut().evicted = None;
         let empty = Arc::new(Producer::new(-1));
         for id in self.ids() {
             self.with_slot(id, |states| {
@@ -593,9 +650,11 @@ impl ProducerStates {
     /// With `all_producers`, every producer is included. Otherwise only the changes since the last call are. If the
     /// caller fails to write the result, it must therefore set `all_producers` on the next call.
     pub(in crate::log) fn changes(&mut self, all_producers: bool) -> ProducerChanges {
+        let evicted = self.evicted_ids();
         let states = &mut *self.states.borrow_mut();
         let removed = std::mem::take(&mut states.removed);
         let mut changes = ProducerChanges::new(all_producers, if all_producers { Vec::new() } else { removed });
+        changes.evicted = evicted;
         changes.revoked = states.revoked_before(states.revoked_drained_end);
         for (id, slot) in &mut states.slots {
             if let Some(drained) =

@@ -14,6 +14,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use crate::io::Instant;
 use crate::limits::PRODUCER_ADMISSION_BYTES;
 use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
 use crate::log::producers::state::IncomingBatch;
@@ -44,7 +45,7 @@ pub(crate) struct Rejections {
 struct RejectedSequences(BTreeMap<i64, (i16, i32, u8, LruHandle)>);
 
 impl ProducerStore for RefCell<RejectedSequences> {
-    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
+    fn evict(&self, producer_id: i64, _: Option<Instant>) -> (LruHandle, usize) {
         let (.., slot) =
             self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a rejection entry");
         (slot, PRODUCER_ADMISSION_BYTES)

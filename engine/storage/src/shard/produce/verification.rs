@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use crate::io::Instant;
 use crate::limits::PRODUCER_ADMISSION_BYTES;
 use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
 use crate::protocol::ErrorCode;
@@ -30,7 +31,7 @@ struct Entry {
 struct Entries(BTreeMap<i64, Entry>);
 
 impl ProducerStore for RefCell<Entries> {
-    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
+    fn evict(&self, producer_id: i64, _: Option<Instant>) -> (LruHandle, usize) {
         let entry =
             self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a verification entry");
         (entry.slot, PRODUCER_ADMISSION_BYTES)

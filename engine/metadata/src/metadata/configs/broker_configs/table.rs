@@ -655,6 +655,9 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     /// The maximum interval between checks for expired producers. At most an eighth of producer.id.expiration.ms is
     /// used.
     supported("producer.id.expiration.check.interval.ms", T::Int, Some("600000"), V::AtLeast(1), Fixed),
+    /// How long a partition's leader remembers an idle producer even if its memory for producers is full. Keep it at or
+    /// above the producers' delivery.timeout.ms, so that their retries are recognized.
+    supported("producer.id.expiration.min.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
     /// The interval at which changed metadata and group offsets are saved in the remote store.
     supported("remote.backup.interval.ms", T::Long, Some("300000"), V::AtLeast(100), Fixed),
     /// How long an unused index file from tiered storage stays cached.

@@ -1,6 +1,7 @@
 use super::*;
 use crate::io::sim::{Faults, World};
 use crate::limits::MIN_MEMORY_PER_CORE;
+use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::{IncomingBatch, ProducerStates, SequenceCheck};
 use crate::protocol::ErrorCode;
 use crate::record::BatchBuilder;
@@ -24,7 +25,7 @@ impl Core {
         let node = world.add_node();
         let io = world.block_on(node, |io| async move { io });
         let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
-        let memory = ProducerMemory::new(io, &budget);
+        let memory = ProducerMemory::new(io, &budget, HOUR);
         let mut partitions = <[ProducerStates; 2]>::default();
         partitions.iter_mut().for_each(|states| states.count_in(&memory));
         Core { world, budget, memory, partitions, end: 0 }
@@ -190,4 +191,34 @@ fn producer_evicted_before_drain_can_return() {
     let too_old = IncomingBatch { first_sequence: 1, last_sequence: 1, ..sent_again };
     assert_eq!(core.partitions[0].check(&too_old), SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(core.budget.used(Class::Producers), PRODUCER_BYTES);
+}
+
+#[test]
+fn replicated_producers_do_not_evict_a_protected_one() {
+    let mut core = Core::new();
+    core.append(0, 1, 0, false);
+    core.partitions[0].protect(1);
+    (0..2 * Core::capacity()).for_each(|id| drop(core.append(1, id, 0, false)));
+    assert!(core.contains(0, 1));
+    core.world.run_for(HOUR);
+    (0..2 * Core::capacity()).for_each(|id| drop(core.append(1, id, 1, false)));
+    assert!(!core.contains(0, 1));
+    assert_eq!(core.partitions[0].admit(1, SequenceCheck::Append), Ok(()));
+}
+
+#[test]
+fn a_new_leader_refuses_a_producer_that_it_has_evicted_early() {
+    let mut core = Core::new();
+    (0..Core::capacity() + 10).for_each(|id| drop(core.append(0, id, 0, false)));
+    let admit = |id| core.partitions[0].admit(id, SequenceCheck::Append);
+    let refused = Err(ErrorCode::RequestTimedOut);
+    assert_eq!([0, 9, 10, 1_000_000].map(admit), [refused, refused, Ok(()), Ok(())]);
+
+    let mut checkpoint = Vec::new();
+    core.partitions[0].changes(true).encode(&mut checkpoint);
+    let mut restarted = ProducerStates::restore(ProducerChanges::decode(&mut &checkpoint[..]).expect("a checkpoint"));
+    restarted.count_in(&core.memory);
+    assert_eq!(restarted.admit(0, SequenceCheck::Append), refused);
+    core.world.run_for(HOUR);
+    assert_eq!([&restarted, &core.partitions[0]].map(|it| it.admit(0, SequenceCheck::Append)), [Ok(()); 2]);
 }

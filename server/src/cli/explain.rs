@@ -245,6 +245,7 @@ mod tests {
             Command::Decommission(1),
             Command::Undrain(1),
             Command::ReplaceDisk(1),
+            Command::AddController(1),
             Command::Rebalance,
             Command::WaitForMoves,
             Command::CancelMoves,

@@ -305,6 +305,22 @@ fn killed_leader_rejoins_with_empty_disk() {
 }
 
 #[test]
+fn an_interrupted_disk_replacement_is_not_healthy() {
+    let mut cluster = Cluster::of_three(213, &[0, 1, 2]);
+    cluster.lose_disk(0);
+    cluster.restart(0);
+    // This is the first of the two steps of replace-disk.
+    cluster.await_voters(1, &["remove-controller", "0"], "[1, 2]");
+    cluster.await_log(0, "cannot vote in the controller quorum");
+    let status = cluster.await_status(1, "complete ISRs", is_healthy);
+    assert_eq!(status["healthy"], false, "{status}");
+    let explained = cluster.cli(1).run("explain 0");
+    assert!(explained.stdout.contains("corelog cluster add-controller 0"), "{explained:?}");
+    cluster.await_voters(1, &["add-controller", "0"], "[0, 1, 2]");
+    cluster.await_status(1, "a healthy cluster", |status| status["healthy"] == true);
+}
+
+#[test]
 fn single_node_grows_to_three_and_is_removed() {
     let mut cluster = Cluster::new(2, &[]);
     cluster.restart(0);

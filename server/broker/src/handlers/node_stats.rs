@@ -85,6 +85,7 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         omitted_clients,
         unresponsive_cores,
         faults: storage_faults(&cores, &node.data_dirs),
+        is_vote_missing: cores.iter().any(|core| core.replication.is_vote_missing.get() > 0),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

@@ -58,6 +58,8 @@ pub struct NodeStats {
     pub unresponsive_cores: Vec<usize>,
     /// The problems of the broker's storage.
     pub faults: StorageFaults,
+    /// True if the node should vote in the controller quorum but cannot.
+    pub is_vote_missing: bool,
 }
 
 /// The problems of a broker's storage. The default is that there are none.

@@ -85,6 +85,8 @@ pub(in crate::admin) struct NodeFacts {
     pub is_voter: bool,
     /// True for a voter that runs on a new disk, which has no vote.
     pub has_lost_vote: bool,
+    /// True if the broker reports that it should vote but cannot.
+    pub expects_vote: bool,
     pub faults: StorageFaults,
     pub stalled_cores: Vec<usize>,
     pub dirs: Vec<DirFacts>,

@@ -369,8 +369,18 @@ impl<'c> Survey<'c> {
             if let Some(stats) = self.note(&format!("The statistics of node {id}"), stats) {
                 let node = self.facts.nodes.entry(id).or_default();
                 node.faults = stats.faults;
+                node.expects_vote = stats.is_vote_missing;
                 node.stalled_cores = stats.unresponsive_cores;
             }
+        }
+        self.forget_decommissioned();
+    }
+
+    /// A node that has just been decommissioned remains an observer of the quorum until it has exited.
+    fn forget_decommissioned(&mut self) {
+        if self.facts.nodes.values().any(|node| node.roles().is_empty()) {
+            let decommissioned = self.admin.balance().map(|it| it.decommissioned).unwrap_or_default();
+            self.facts.nodes.retain(|id, node| !node.roles().is_empty() || !decommissioned.contains(id));
         }
     }
 
@@ -512,10 +522,6 @@ impl<'c> Survey<'c> {
         let operations = self.note("The operations", self.admin.operations()).map(|it| it.operations);
         self.facts.operations = operations.into_iter().flatten().filter(|it| !it.state.is_finished()).collect();
         self.facts.balance = self.note("The load of the nodes", self.admin.balance());
-        // A node that has just been decommissioned remains an observer of the quorum until it has exited.
-        for id in self.facts.balance.iter().flat_map(|it| &it.decommissioned) {
-            self.facts.nodes.retain(|other, node| other != id || node.address.is_some() || node.is_voter);
-        }
     }
 
     /// Reads all mirrors, or the one of which `topic` is a copy. Without a mirror, this takes one request.

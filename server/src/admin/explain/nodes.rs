@@ -82,6 +82,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
     let findings = [
         node.liveness(),
         node.vote(),
+        node.missing_voter(),
         node.stalled_cores(),
         node.catching_up(),
         node.drain(),
@@ -246,6 +247,26 @@ impl Node<'_> {
             .detail("A vote belongs to a disk, since an empty disk has forgotten what the node acknowledged.")
             .details(self.quorum_risk())
             .step("give the vote to the new disk", Command::ReplaceDisk(id))
+        })
+    }
+
+    fn missing_voter(&self) -> Option<Finding> {
+        let Node { facts, id, state, .. } = *self;
+        // Clients cannot ask a dedicated controller, but a node that is no broker has no other purpose than to vote.
+        let is_dedicated = state.is_heard && state.address.is_none() && self.partitions.is_empty();
+        let is_missing =
+            facts.controller == Controller::Active && !state.is_voter && (state.expects_vote || is_dedicated);
+        is_missing.then(|| {
+            let (summary, otherwise) = match is_dedicated {
+                true => ("is running, but is neither a voter nor a registered broker", "read its log, or stop it"),
+                false => {
+                    ("should vote in the controller quorum, but is not a voter", "remove it from its --controllers")
+                }
+            };
+            Finding::new(Cause::VoteLost, format!("Node {id} {summary}."))
+                .detail("The replacement of its disk may have been interrupted after the old vote was removed.")
+                .step("make it a voter", Command::AddController(id))
+                .step(format!("if it is not meant to vote, {otherwise}"), None)
         })
     }
 

@@ -10,7 +10,7 @@
 //! | [`AdminClient::change`] | errors that prove that nothing changed | yes |
 //!
 //! Three failures are final, so that a command reports them at once: a cluster that has never responded, a
-//! [`Target::Broker`] that is down, and a timeout.
+//! [`Target::Broker`] that is down, and a timeout. [`AdminClient::with_failover`] makes an exception for the last.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -79,6 +79,8 @@ pub(crate) struct AdminClient {
     timeout: Duration,
     /// How long [`AdminClient::reserve`] waits.
     memory_wait: Duration,
+    /// Whether a broker that does not respond is given up for another one.
+    has_failover: bool,
 }
 
 /// The connections of one identity to one cluster. Several clients can share them.
@@ -108,7 +110,18 @@ struct Pool {
 impl AdminClient {
     /// Creates a client. `timeout` limits each request with its retries.
     pub(crate) fn new(connections: Arc<ConnectionPool>, timeout: Duration) -> AdminClient {
-        AdminClient { connections, timeout, memory_wait: MEMORY_WAIT }
+        AdminClient { connections, timeout, memory_wait: MEMORY_WAIT, has_failover: false }
+    }
+
+    /// Returns a client for a long-running command. If a broker does not respond, a request that is safe to repeat gets
+    /// the timeout once more, and is routed again.
+    pub(crate) fn with_failover(self) -> AdminClient {
+        AdminClient { has_failover: true, ..self }
+    }
+
+    /// Returns true if `error` means that a broker has not responded, and the client should try another one.
+    pub(super) fn may_fail_over(&self, error: &AdminError) -> bool {
+        self.has_failover && error.kind == ErrorKind::Timeout && error.code.is_none() && self.pool().addresses.len() > 1
     }
 
     /// Returns a client with the same connections, and at most this timeout.
@@ -308,7 +321,11 @@ impl AdminClient {
             }
             is_outcome_unknown |= is_sent && effect != Effect::Read && leaves_outcome_unknown(&error);
             let is_safe = effect != Effect::Change || !is_outcome_unknown;
-            if is_safe && self.may_succeed_later(target, &error) && backoff.wait() {
+            let fails_over = !matches!(target, Target::Broker(_)) && self.may_fail_over(&error);
+            if fails_over {
+                backoff.extend_once(self.timeout);
+            }
+            if is_safe && (fails_over || self.may_succeed_later(target, &error)) && backoff.wait() {
                 continue;
             }
             let name = match target {
@@ -351,7 +368,13 @@ impl AdminClient {
         let response = match connection.negotiate(api, versions) {
             Ok(version) => {
                 *is_sent = true;
-                Ok(connection.send_within(api, version, body, deadline, &|bytes| self.reserve_response(api, bytes))?)
+                let sent =
+                    connection.send_within(api, version, body, deadline, &|bytes| self.reserve_response(api, bytes));
+                if sent.as_ref().is_err_and(|error| self.may_fail_over(error)) {
+                    // Only a new connection probes the broker.
+                    self.pool().idle.remove(connection.address());
+                }
+                Ok(sent?)
             }
             Err(unsupported) => Err(unsupported),
         };

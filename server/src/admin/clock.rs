@@ -22,6 +22,7 @@ pub(crate) fn sleep(duration: Duration) {
 pub(crate) struct Backoff {
     deadline: Instant,
     delay: Duration,
+    is_extended: bool,
 }
 
 impl Backoff {
@@ -29,7 +30,14 @@ impl Backoff {
     const MAX_DELAY: Duration = Duration::from_millis(500);
 
     pub(crate) fn new(timeout: Duration) -> Backoff {
-        Backoff { deadline: now() + timeout, delay: Backoff::FIRST_DELAY }
+        Backoff { deadline: now() + timeout, delay: Backoff::FIRST_DELAY, is_extended: false }
+    }
+
+    /// Moves the deadline to `timeout` from now. Further calls have no effect.
+    pub(crate) fn extend_once(&mut self, timeout: Duration) {
+        if !std::mem::replace(&mut self.is_extended, true) {
+            self.deadline = now() + timeout;
+        }
     }
 
     pub(crate) fn deadline(&self) -> Instant {

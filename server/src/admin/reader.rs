@@ -80,6 +80,8 @@ pub(crate) struct RecordReader<'a> {
     failing_since: BTreeMap<TopicPartition, Instant>,
     /// `None` if the caller assigns the partitions.
     next_partition_check: Option<Instant>,
+    /// The topic's partition count when the reader was created. Later partitions are read from their start.
+    initial_partitions: i32,
     polls: usize,
     is_idle: bool,
 }
@@ -156,6 +158,7 @@ impl<'a> RecordReader<'a> {
         let (withheld, readable_ends, failing_since) = Default::default();
         Ok(RecordReader {
             admin,
+            initial_partitions: topic.partitions.len() as i32,
             topic,
             options,
             remaining,
@@ -292,9 +295,10 @@ impl<'a> RecordReader<'a> {
         self.recover(failures, &mut polled)?;
         // A reader whose first offset was beyond the end of a partition has begun at that end.
         if let (Position::Offset(first), Some(_)) = (self.options.from, self.next_partition_check) {
-            polled.records.retain(|record| record.offset >= Some(first));
-            polled.deleted.retain_mut(|(_, offsets)| {
-                offsets.start = offsets.start.max(first);
+            let first_of = |partition| if partition < self.initial_partitions { first } else { 0 };
+            polled.records.retain(|record| record.offset >= record.partition.map(first_of));
+            polled.deleted.retain_mut(|(key, offsets)| {
+                offsets.start = offsets.start.max(first_of(key.partition));
                 offsets.start < offsets.end
             });
         }

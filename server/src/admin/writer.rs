@@ -143,6 +143,9 @@ impl<'a> RecordWriter<'a> {
                 }
             }
             queues.retain(|_, queue| !queue.is_empty());
+            if failure.as_ref().is_some_and(|error| self.admin.may_fail_over(error)) {
+                backoff.extend_once(self.admin.timeout());
+            }
             match failure {
                 None => backoff = Backoff::new(self.admin.timeout()),
                 Some(error) if error.may_pass() && backoff.wait() => self.admin.check_still_exists(&self.topic)?,

@@ -161,7 +161,7 @@ fn pattern(text: &str, ignores_case: bool) -> Result<Regex, String> {
 }
 
 pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
-    let admin = client.connect()?;
+    let admin = client.connect()?.with_failover();
     let mut writer = RecordWriter::new(&admin, &args.topic, args.compression)?;
     if let Some(index) = args.partition {
         writer.topic().partition(index)?;
@@ -267,7 +267,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     if client.json && args.template.is_some() {
         return Err(Failure::usage("Pass either --json or --template"));
     }
-    let admin = client.connect()?;
+    let admin = client.connect()?.with_failover();
     let decoder = args.schemas.decoder(client, &admin)?;
     let poll_bytes = if decoder.is_some() { DECODING_POLL_BYTES } else { POLL_BYTES };
     let options = ReadOptions {

@@ -44,6 +44,20 @@ fn follow_waits_for_an_offset_beyond_the_end() {
 }
 
 #[test]
+fn follow_from_an_offset_reads_a_new_partition_from_its_start() {
+    let (_folder, _broker, cli) = single_node("follow-offset-partitions");
+    cli.ok("topic create t");
+    produce(&cli, "t", numbers(0..3));
+    let mut tool = cli.command("topic consume t --from 2 --follow -n 2").spawn().expect("the process runs");
+    let mut lines = BufReader::new(tool.stdout.take().expect("stdout is a pipe")).lines().map_while(Result::ok);
+    assert_eq!(lines.next().as_deref(), Some("2"));
+    cli.ok("topic alter t --partitions 2");
+    produce(&cli, "t -p 1", numbers(10..13));
+    assert_eq!(lines.next().as_deref(), Some("10"));
+    assert!(tool.wait().expect("the tool ends").success());
+}
+
+#[test]
 fn follow_reads_new_partitions() {
     let (_folder, _broker, cli) = single_node("follow-partitions");
     cli.ok("topic create t");

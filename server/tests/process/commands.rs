@@ -204,6 +204,32 @@ fn consume_reports_the_offsets_behind_an_open_transaction() {
 }
 
 #[test]
+fn produce_and_consume_leave_a_broker_that_hangs() {
+    let cluster = Cluster::of_three(178, &[0, 1, 2]);
+    // One producer waits for the metadata of the hung broker. The other can wait for its acknowledgement.
+    let spawn = |through, words: &str| {
+        let mut command = cluster.cli(through).command(&format!("topic {words} {TOPIC} --timeout 12s"));
+        command.stdin(Stdio::piped()).spawn().expect("it runs")
+    };
+    let mut consumer = spawn(0, "consume --from 1 --follow -n 4");
+    let mut producers = [0, 1].map(|through| spawn(through, "produce"));
+    let mut lines = BufReader::new(consumer.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+    let mut write = |line: &str| {
+        for producer in &mut producers {
+            writeln!(producer.stdin.as_mut().expect("a pipe"), "{line}").expect("the producer runs");
+        }
+    };
+    write("before");
+    assert_eq!(Vec::from_iter(lines.by_ref().take(2)), ["before"; 2]);
+    crate::broker::signal(&cluster.nodes[&0], "-STOP");
+    write("after");
+    for tool in producers.into_iter().chain([consumer]) {
+        Ran::from(tool.wait_with_output().expect("the tool ends")).expect_status(0);
+    }
+    assert_eq!(Vec::from_iter(lines), ["after"; 2]);
+}
+
+#[test]
 fn produce_and_consume_survive_the_loss_of_the_leader() {
     let mut cluster = Cluster::of_three(177, &[0, 1, 2]);
     let cli =

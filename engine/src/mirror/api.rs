@@ -205,7 +205,7 @@ pub struct MirrorStatus {
     pub round: (u32, u32),
     /// The last round whose records and group offsets the mirror has completely, or (0, 0).
     pub completed_round: (u32, u32),
-    /// The time since that round began, in milliseconds. Without such a round, the time since the runner started.
+    /// The time since that round began, in milliseconds. Without such a round, the age of the mirror.
     pub offsets_age_ms: u64,
     /// The number of groups in that round.
     pub groups: usize,

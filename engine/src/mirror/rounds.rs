@@ -24,7 +24,7 @@ use super::admin::{compile, submit_one};
 use super::progress::{self, partitions_of};
 use super::source::{Source, SourceMetadata, describe};
 use super::{Mirroring, SharedMirror, lock};
-use crate::client::metadata::LATEST;
+use crate::client::metadata::{EARLIEST, LATEST};
 use crate::controller::mirrors::{MirrorChange, Term};
 use crate::coordinator::pattern::Pattern;
 use crate::io::{Class, Instant};
@@ -60,6 +60,8 @@ struct Findings {
     ignored_topics: BTreeMap<String, Rc<str>>,
     /// The source's last known high watermarks, each with the time of its request.
     source_ends: BTreeMap<PartitionId, (i64, Instant)>,
+    /// The last known log start offsets of the partitions that copy, where they are above 0.
+    local_starts: BTreeMap<PartitionId, i64>,
     pending: Option<Rc<PendingRound>>,
     /// The local topics whose source has been deleted or recreated.
     orphans: BTreeSet<Uuid>,
@@ -133,6 +135,8 @@ impl Runner {
             }
             let ids = image.mirrors.topics_of(&self.name).flat_map(|(id, _)| partitions_of(&image, id));
             let progress = progress::ask(&self.mirroring, &image, ids).await;
+            let trimmed = progress.iter().filter(|(_, it)| it.start > 0 && !it.is_sealed);
+            self.findings.borrow_mut().local_starts = trimmed.map(|(id, it)| (*id, it.start)).collect();
             let waiting = offsets::store_when_reached(&self, &image, &progress).await;
             let Some(snapshot) = reporter.report(&self, &image, &progress, waiting).await else { break };
             let snapshot = Arc::new(snapshot);
@@ -251,6 +255,7 @@ impl Rounds {
             confirmed.map_err(refused).context("the controller has not confirmed that this broker runs the mirror")?;
         }
         let offsets = offsets.inspect_err(|error| problems.push(describe(error))).ok();
+        problems.extend(self.groups.problem());
 
         let metadata = self.brokers.all_metadata(&mut selects).await?;
         runner.findings.borrow_mut().responded_at = Some(mirroring.io().now());
@@ -263,13 +268,54 @@ impl Rounds {
             let copied = acls::copy(&runner, &mut self.brokers, &term).await;
             has_acls = copied.inspect_err(|error| problems.push(describe(error))).is_ok();
         }
-        if let Some((offsets, ends)) = offsets.zip(ends).filter(|_| has_all_topics && has_acls && !has_pending) {
+        if let Some((offsets, ends)) = offsets.zip(ends).filter(|_| has_all_topics && has_acls && !has_pending)
+            && !self.may_miss_output(&offsets, &ends, problems)
+        {
             let pending = PendingRound { round, began, offsets, ends, refused_at: Default::default() };
             runner.findings.borrow_mut().pending = Some(Rc::new(pending));
         }
         let wait = self.promotion.advance(&runner, &mut self.brokers, &term, &metadata).await;
         runner.findings.borrow_mut().promotion_wait = wait;
         Ok(())
+    }
+
+    /// Returns true if a topic that has failed over is missing records below `ends`, which may be the output for `offsets`
+    /// (M14). The operator waives this check for a topic by removing it from the mirror's pattern.
+    fn may_miss_output(
+        &mut self,
+        offsets: &offsets::SourceOffsets,
+        ends: &BTreeMap<PartitionId, i64>,
+        problems: &mut Vec<String>,
+    ) -> bool {
+        let image = self.runner.mirroring.image();
+        let mirror = &self.runner.name;
+        let pattern = &mut self.patterns.as_mut().expect("the patterns have been compiled").topics;
+        let has_failed_over = |phase| matches!(phase, Phase::Sealed { is_failover: true, .. });
+        let takes_offsets = |topic| own_topic(&image, mirror, topic).is_some_and(|(_, it)| !has_failed_over(it.phase));
+        if !offsets.topics().any(takes_offsets) {
+            return false;
+        }
+        let misses_records = |id: PartitionId| {
+            let cut = image.mirrors.seal(id).flatten().and_then(|seal| seal.cut);
+            let had_stopped = image.mirrors.position(id).stop.is_some();
+            cut.zip(ends.get(&id))
+                .is_some_and(|(cut, end)| *end > cut.offset || cut.aborted_transactions > 0 || had_stopped)
+        };
+        for (id, _) in image.mirrors.topics_of(mirror).filter(|(_, it)| has_failed_over(it.phase)) {
+            let name = &image.topics[&id].name;
+            let has_cuts = image.mirrors.is_writable(id);
+            if (!has_cuts || partitions_of(&image, id).any(misses_records)) && pattern.is_match(name) != Ok(false) {
+                problems.extend(has_cuts.then(|| {
+                    format!(
+                        "no group offsets are copied, because the topic {name} has failed over and is missing records of \
+                         the source; fail over the other topics too, or remove it from --topics if no group needs to \
+                         write those records again"
+                    )
+                }));
+                return true;
+            }
+        }
+        false
     }
 
     /// Continues with the topics whose sealing a change of the controller has interrupted.
@@ -319,6 +365,7 @@ impl Rounds {
                 .push(format!("cannot read the source's end of {}-{}: {reason}", missing.topic, missing.id.partition));
             is_complete = false;
         }
+        problems.extend(find_deleted_records(runner, &mut self.brokers, image, lookups).await);
         let mut findings = runner.findings.borrow_mut();
         findings.source_ends.retain(|id, _| image.topics.contains_key(&id.topic_id));
         findings.source_ends.extend(ends.iter().map(|(id, end)| (*id, (*end, asked_at))));
@@ -328,6 +375,24 @@ impl Rounds {
         findings.pending.take_if(|pending| pending.ends.iter().any(has_shrunk));
         is_complete.then_some(ends)
     }
+}
+
+/// Returns a problem if a copy starts after its source. The local starts are taken first, because they follow the
+/// source's (M6).
+async fn find_deleted_records(
+    runner: &Runner,
+    brokers: &mut SourceBrokers,
+    image: &MetadataImage,
+    mut lookups: Vec<Lookup<'_>>,
+) -> Option<String> {
+    let local_starts = runner.findings.borrow().local_starts.clone();
+    lookups.retain(|it| local_starts.contains_key(&it.id) && image.mirrors.position(it.id).stop.is_none());
+    let (starts, _) = brokers.list_offsets(&lookups, EARLIEST, false).await;
+    let first = lookups.iter().find(|it| starts.get(&it.id).is_some_and(|start| *start < local_starts[&it.id]))?;
+    Some(format!(
+        "this cluster has deleted records of {}-{} that the source still has; raise --max-disk and `resync`",
+        first.topic, first.id.partition
+    ))
 }
 
 /// Returns true if a partition of the topic has stopped because the source has deleted or recreated the topic.

@@ -312,6 +312,47 @@ tests:
         exp_samples:
           - {labels: '{mirror="bad"}', value: 1}
 
+  - name: CorelogMirrorSourceSilent after a restart
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="bad"}', values: '61x5 0+60x5'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorSourceSilent", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorPaused
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="bad"}', values: '1x70'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="bad"}', values: '1x70'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="brief"}', values: '0x30 1x39'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="brief"}', values: '1x70'}
+      - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="finished"}', values: '1x70'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorPaused", alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
+  - name: CorelogMirrorIncomplete
+    interval: 1m
+    input_series:
+      - {series: 'corelog_mirror_ignored_topics{job="corelog",instance="a",mirror="bad"}', values: '1x20'}
+      - {series: 'corelog_mirror_problems{job="corelog",instance="a",mirror="bad"}', values: '0x20'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="bad"}', values: '1x20'}
+      - {series: 'corelog_mirror_ignored_topics{job="corelog",instance="a",mirror="silent"}', values: '0x20'}
+      - {series: 'corelog_mirror_problems{job="corelog",instance="a",mirror="silent"}', values: '1x20'}
+      - {series: 'corelog_mirror_source_silent_seconds{job="corelog",instance="a",mirror="silent"}', values: '61x20'}
+      - {series: 'corelog_mirror_ignored_topics{job="corelog",instance="a",mirror="finished"}', values: '1x20'}
+      - {series: 'corelog_mirror_problems{job="corelog",instance="a",mirror="finished"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="CorelogMirrorIncomplete", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{mirror="bad"}', value: 1}
+
   - name: CorelogMirrorSkippedOffsets
     interval: 1m
     input_series:

@@ -219,6 +219,8 @@ groups:
           max by (job, mirror) (corelog_mirror_source_silent_seconds) > 60
           unless on (job, mirror) corelog_mirror_paused == 1
         for: 2m
+        # The next broker that runs the mirror counts the silence from zero.
+        keep_firing_for: 3m
         labels:
           severity: critical
         annotations:
@@ -251,6 +253,31 @@ groups:
           summary: >-
             The group offsets that mirror {{ $labels.mirror }} has copied are {{ $value | humanizeDuration }} old.
           runbook: runbook.md#corelogmirrorgroupoffsetsold
+
+      # The second line of these two rules leaves out a finished mirror, which exports no silence.
+      - alert: CorelogMirrorPaused
+        expr: >-
+          max by (job, mirror) (corelog_mirror_paused) == 1
+          and on (job, mirror) corelog_mirror_source_silent_seconds
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Mirror {{ $labels.mirror }} has been paused for an hour.
+          runbook: runbook.md#corelogmirrorpaused
+
+      - alert: CorelogMirrorIncomplete
+        expr: >-
+          (max by (job, mirror) (corelog_mirror_ignored_topics + corelog_mirror_problems) > 0)
+          and on (job, mirror) corelog_mirror_source_silent_seconds <= 60
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Mirror {{ $labels.mirror }} has a problem, or does not copy a selected topic.
+          runbook: runbook.md#corelogmirrorincomplete
 
       - alert: CorelogMirrorSkippedOffsets
         expr: >-

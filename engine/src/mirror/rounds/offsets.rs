@@ -61,6 +61,11 @@ impl SourceOffsets {
     pub(super) fn new(mirroring: &Mirroring) -> SourceOffsets {
         SourceOffsets { groups: BTreeMap::new(), charge: mirroring.memory.empty_state() }
     }
+
+    /// Returns the topics with offsets, once for each group.
+    pub(super) fn topics(&self) -> impl Iterator<Item = &str> {
+        self.groups.values().flat_map(BTreeMap::keys).map(String::as_str)
+    }
 }
 
 /// Adds the offsets of responses to [`SourceOffsets`].
@@ -147,9 +152,18 @@ pub(super) struct GroupReader {
     known: Option<(KnownOffsets, Charge)>,
     /// The round of that reading.
     round: (u32, u32),
+    /// True if that reading has left out a selected group because of the length of its id.
+    has_long_id: bool,
 }
 
 impl GroupReader {
+    /// Returns a clause about the selected groups that are not copied.
+    pub(super) fn problem(&self) -> Option<String> {
+        let problem = "a group of the source is not copied, because its id has more than 2,048 bytes; give the group a \
+                       shorter id, or remove it from --groups";
+        self.has_long_id.then(|| problem.to_owned())
+    }
+
     /// Forgets the removals once the round `completed` has stored them.
     fn forget_removals(&mut self, completed: Option<(u32, u32)>) {
         let Some((known, _)) = self.known.as_mut().filter(|_| completed == Some(self.round)) else { return };
@@ -210,9 +224,10 @@ impl GroupReader {
         let mut collector = Collector { mirroring, offsets: SourceOffsets::new(mirroring), selects };
         let mut unlisted =
             BTreeSet::from_iter(self.known.iter().flat_map(|(known, _)| known.keys()).map(String::as_str));
+        let mut has_long_id = false;
         for address in brokers.addresses() {
             let read = brokers.call(Some(&address), async |connection| {
-                let (groups, _charge) = list_groups(mirroring, connection, pattern).await?;
+                let (groups, _charge) = list_groups(mirroring, connection, pattern, &mut has_long_id).await?;
                 groups.iter().for_each(|group| _ = unlisted.remove(group.as_str()));
                 collector.fetch(connection, &Vec::from_iter(groups.iter().map(String::as_str))).await
             });
@@ -227,6 +242,7 @@ impl GroupReader {
         }
         self.compare(mirroring, &mut collector.offsets).await?;
         self.round = runner.findings.borrow().round;
+        self.has_long_id = has_long_id;
         Ok(collector.offsets)
     }
 }
@@ -235,6 +251,7 @@ async fn list_groups(
     mirroring: &Mirroring,
     connection: &mut SourceConnection,
     pattern: &mut Pattern,
+    has_long_id: &mut bool,
 ) -> Result<(BTreeSet<String>, Charge)> {
     let request = ListGroupsRequest::default();
     let read = connection.call(&request, i16::MAX, |response| {
@@ -242,7 +259,9 @@ async fn list_groups(
         let mut groups = BTreeSet::new();
         let mut charge = mirroring.memory.empty_state();
         for group in response.groups.iter().filter(|it| it.protocol_type != "share" && it.group_type != "share") {
-            if check_group_id(&group.group_id).is_ok() && pattern.is_match(&group.group_id) == Ok(true) {
+            if check_group_id(&group.group_id).is_err() {
+                *has_long_id = *has_long_id || pattern.is_match(&group.group_id) != Ok(false);
+            } else if pattern.is_match(&group.group_id) == Ok(true) {
                 mirroring.memory.grow(&mut charge, ENTRY_BYTES + group.group_id.len(), "groups")?;
                 groups.insert(group.group_id.to_string());
             }

@@ -177,7 +177,11 @@ impl Reporter {
         let age_ms = |at: Option<Instant>| now.since(at.unwrap_or(runner.started_at)).as_millis() as u64;
         status.source_silent_ms = age_ms(findings.responded_at);
         status.round = findings.round;
-        status.offsets_age_ms = age_ms(findings.completed.as_ref().map(|it| it.began));
+        // The rounds of earlier runners are unknown, so only the mirror's own age is an upper limit.
+        let wall_clock_ms = runner.mirroring.io().wall_clock_ms();
+        let mirror_age_ms = runner.mirror(image).map_or(0, |it| (wall_clock_ms - it.created_ms).max(0) as u64);
+        status.offsets_age_ms =
+            findings.completed.as_ref().map_or(mirror_age_ms.max(age_ms(None)), |it| age_ms(Some(it.began)));
         if let Some(completed) = findings.completed.clone() {
             status.completed_round = completed.round;
             status.groups = completed.groups;

@@ -9,6 +9,7 @@ use engine::io::{Class, Io, Stream};
 use engine::metadata::mirrors::StopReason;
 use engine::mirror::api::Action;
 use engine::protocol::messages::fetch::{FetchRequest, FetchResponse};
+use engine::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse, ListedGroup};
 use engine::protocol::{ApiKey, Decoder, Message, Records, RequestHeader, ResponseHeader, next_frame, response_frame};
 use engine::record::batches;
 use testkit::TestRng;
@@ -28,6 +29,8 @@ enum Tampering {
     Endless(u32),
     /// Overwrites a few bytes in one of this many responses of any API.
     Noise(u64),
+    /// Lists a group whose id only Kafka accepts.
+    LongGroupId,
 }
 
 async fn read_frame(stream: &Stream, buffer: &mut BytesMut) -> Option<Bytes> {
@@ -128,6 +131,12 @@ impl Relay {
                         self.io.sleep(ms(100)).await;
                     }
                 }
+                (Tampering::LongGroupId, ApiKey::ListGroups) => {
+                    let groups = vec![ListedGroup { group_id: "g".repeat(2_049).into(), ..Default::default() }];
+                    let response = ListGroupsResponse { groups, ..Default::default() };
+                    response_frame::<ListGroupsRequest<'_>>(header.api_version, header.correlation_id, &response)
+                        .ok()?
+                }
                 (Tampering::Noise(rarity), _) => {
                     let mut rng = self.rng.borrow_mut();
                     for _ in 0..if rng.one_in(rarity) { rng.between(1, 3) } else { 0 } {
@@ -153,6 +162,16 @@ fn add_changed_batches(change: fn(&mut Vec<Vec<u8>>)) -> Pair {
     relay.tampering.replace(Tampering::Batches(change));
     pair.mirror.set_paused(false);
     pair
+}
+
+#[test]
+fn group_with_a_long_id_is_reported() {
+    let (pair, relay) = Relay::start(1);
+    relay.tampering.replace(Tampering::LongGroupId);
+    pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("2,048 bytes")));
+    pair.mirror.sync();
+    relay.tampering.replace(Tampering::None);
+    pair.mirror.wait_for("the end of the problem", |status| status.problems.is_empty());
 }
 
 #[test]

@@ -44,6 +44,9 @@ scenarios! {
     recreate_the_source_topic,
     miss_a_tombstone,
     commit_with_open_output,
+    fail_over_only_the_output,
+    restart_with_old_offsets,
+    start_after_the_source,
     commit_on_both_sides,
     delete_a_source_group,
     copy_acls_in_both_directions,
@@ -226,6 +229,51 @@ pub(crate) fn commit_with_open_output() {
     pair.source.end_transaction(producer, true);
     pair.mirror.sync();
     assert_eq!(pair.mirror.committed_offset(), 7);
+}
+
+/// M14: the source's application continues after its output topic has failed over.
+fn fail_over_only_the_output() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.create_topic(OUTPUT, &[1], &[]);
+    pair.source.produce_to(OUTPUT, 3, 10);
+    pair.assert_equal(OUTPUT);
+    pair.mirror.act(Action::Failover(Some(vec![OUTPUT.to_owned()])));
+    pair.source.commit_offset(3);
+    pair.world.run_for(ms(15_000));
+    assert_eq!(pair.mirror.committed_offset(), 3, "the output is complete");
+    pair.source.produce_to(OUTPUT, 4, 10);
+    pair.source.commit_offset(7);
+    pair.world.run_for(ms(15_000));
+    assert_eq!(pair.mirror.committed_offset(), 3, "the offset is ahead of the output");
+    pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("has failed over")));
+    pair.mirror.act(Action::Alter { before: settings(".*"), after: settings(TOPIC), retries: false });
+    pair.mirror.sync();
+    assert_eq!(pair.mirror.committed_offset(), 7);
+}
+
+/// M24: a new runner must not report the offsets as fresh.
+fn restart_with_old_offsets() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.sync();
+    pair.source.begin_transaction(TOPIC);
+    let before = pair.mirror.wait_for("old offsets", |status| status.offsets_age_ms > 30_000).offsets_age_ms;
+    pair.mirror.crash(1, CrashKind::Kill);
+    pair.mirror.start();
+    assert!(pair.mirror.status().offsets_age_ms >= before, "the age has started again");
+}
+
+/// M24: a copy is missing its first records, as after a deletion by `--max-disk`.
+fn start_after_the_source() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.fail_over();
+    assert_eq!(pair.source.delete_records(4), ErrorCode::None);
+    pair.source.set_config("read.only", "true");
+    let pair = Pair { source: pair.mirror, mirror: pair.source, world: pair.world };
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.act(Action::Attach { topics: vec![TOPIC.to_owned()], is_dry_run: false });
+    pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("has deleted records")));
+    pair.source.delete_records(6);
+    pair.mirror.wait_for("the end of the problem", |status| status.problems.is_empty());
 }
 
 /// M15: a group that has moved keeps its own offset.

@@ -219,12 +219,26 @@ impl TransactionCoordinator {
             return Err(DecodeError::UnsupportedVersion { name: "TransactionLogKey", version: found });
         }
         let key: TransactionLogKey<'_> = decode_key(key)?;
-        let transaction = value.map(Transaction::decode).transpose()?;
-        if let Some(transaction) = &transaction {
-            self.suspect_producer_ids.remove(&transaction.producer.id);
+        let mut transaction = value.map(Transaction::decode).transpose()?;
+        if let Some(transaction) = &mut transaction {
+            if transaction.previous_id == transaction.producer.id {
+                transaction.previous_id = -1;
+                self.suspect_producer_ids.insert(transaction.producer.id);
+            } else {
+                self.suspect_producer_ids.remove(&transaction.producer.id);
+            }
         }
         self.replace(&key.transactional_id, transaction);
         Ok(())
+    }
+
+    /// Encodes the state of the transactional id `id`. A suspect producer id is stored as its own predecessor, so that
+    /// it stays suspect when the record is replayed.
+    fn record_of(&self, id: &str, transaction: &Transaction) -> Record {
+        if self.suspect_producer_ids.contains(&transaction.producer.id) {
+            return Transaction { previous_id: transaction.producer.id, ..transaction.clone() }.record(id);
+        }
+        transaction.record(id)
     }
 
     /// Handles a loss of records found while replaying the transaction log. Each transactional id replayed so far will
@@ -313,7 +327,7 @@ impl TransactionCoordinator {
                     needs_record = false;
                 }
                 if needs_record {
-                    step.records.push(self.existing(&transactional_id).record(&transactional_id));
+                    step.records.push(self.record_of(&transactional_id, &self.existing(&transactional_id)));
                 }
                 response
             }
@@ -504,7 +518,7 @@ impl TransactionCoordinator {
     /// its markers. A transaction without partitions needs no markers and completes immediately.
     fn put_prepared(&mut self, id: &str, mut transaction: Transaction, now_ms: i64, step: &mut Step) {
         if transaction.partitions.is_empty() {
-            step.records.push(transaction.record(id));
+            step.records.push(self.record_of(id, &transaction));
             transaction.complete(now_ms);
         } else {
             step.markers.push(markers(id, &transaction));
@@ -538,7 +552,7 @@ impl TransactionCoordinator {
     }
 
     fn put(&mut self, id: &str, transaction: Transaction, step: &mut Step) {
-        step.records.push(transaction.record(id));
+        step.records.push(self.record_of(id, &transaction));
         self.replace(id, Some(transaction));
     }
 
@@ -651,7 +665,7 @@ impl TransactionCoordinator {
         let mut left = self.ids.iter_after(after.as_deref()).peekable();
         while let Some((id, transaction)) = left.next_if(|_| !chunk.is_full()) {
             chunk.count_visit();
-            chunk.push(step, transaction.record(&id));
+            chunk.push(step, self.record_of(&id, &transaction));
             self.written = Some(id.into_owned());
         }
         let progress = if left.peek().is_some() { SnapshotProgress::More } else { SnapshotProgress::Complete };

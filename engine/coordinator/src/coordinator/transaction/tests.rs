@@ -671,3 +671,21 @@ fn epochs_are_not_reused_after_log_corruption() {
         assert_eq!(later.init(None), Ok(if has_later_record { (id, 2) } else { (201, 0) }));
     }
 }
+
+#[test]
+fn producer_id_stays_suspect_after_a_snapshot_and_a_restart() {
+    let mut world = World::new();
+    world.init(None).expect("the first InitProducerId succeeds");
+    let mut damaged = TransactionCoordinator::new(TransactionConfig::default(), 1_000);
+    for offset in 0..1_000 {
+        damaged.replay(offset, &world.log[0].key, world.log[0].value.as_deref()).expect("the record decodes");
+    }
+    damaged.replay_loss();
+    let mut snapshot = Step::default();
+    damaged.continue_snapshot(0, &mut snapshot);
+    let record = snapshot.records.first().expect("the log has grown enough for a snapshot");
+    let mut restarted = World { next_id: 200, ..World::new() };
+    restarted.machine.replay(0, &record.key, record.value.as_deref()).expect("the record decodes");
+    assert_eq!(restarted.init(None), Ok((201, 0)));
+    assert_eq!(restarted.init(None), Ok((201, 1)), "the new producer id is trusted");
+}

@@ -28,6 +28,12 @@ pub(crate) fn record_age(log: &Log, offset: i64, now_ms: i64) -> RecordAge {
     RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
 }
 
+/// Returns the earliest time, on this broker's clock, at which the record at `offset` may have been appended. The unit
+/// is seconds since the Unix epoch. Returns 0 if the record is older than the index of append times.
+pub(crate) fn earliest_append_s(log: &Log, offset: i64) -> u32 {
+    log.append_times.times().find(offset).map_or(0, |span| span.first_s)
+}
+
 /// Returns the first offset that may have been appended at or after `time_ms`, or the high watermark.
 pub(crate) fn first_offset_since(log: &Log, time_ms: i64) -> i64 {
     let found = log.append_times.times().first_offset_since(time_ms);

@@ -19,11 +19,12 @@ use crate::log::maintenance::retention;
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
+use crate::log::partition::lag::earliest_append_s;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
 use crate::metadata::remote::RemotePointer;
-use crate::metadata::remote::{PointerChange, RemoteChange};
+use crate::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
 use crate::remote::backup::{Dated, Position};
 use crate::remote::listing::{Listing, NameLookup};
 use crate::remote::manifest::{Entry, Manifest};
@@ -125,13 +126,20 @@ impl Leadership {
             .sum()
     }
 
+    /// Describes an object for retention. Its receive time is from the uploader's clock, which may be behind this
+    /// broker's clock. The object therefore counts as no older than this replica's append times allow (TS12).
+    fn unit_of(&self, object: ObjectSummary) -> RetentionUnit {
+        let received_s = object.received_s.max(earliest_append_s(&self.log.borrow(), object.end - 1));
+        as_unit(ObjectSummary { received_s, ..object })
+    }
+
     /// Returns true if retention may delete the oldest object. `now_ms` is `None` while the clock is not trusted.
     pub(super) fn is_retention_due(&self, now_ms: Option<i64>) -> bool {
         let (pointer, log) = (self.remote.pointer(self.id), self.log.borrow());
         let bytes = pointer.bytes + log.tiers().local_only_bytes();
         !pointer.is_retention_paused
             && log.tiers().has_remote_records()
-            && log.config().retention.allows_deleting(&as_unit(pointer.oldest), bytes, now_ms)
+            && log.config().retention.allows_deleting(&self.unit_of(pointer.oldest), bytes, now_ms)
     }
 
     /// Returns true if no timestamp in the remote tier would keep retention from deleting its record.
@@ -147,7 +155,7 @@ impl Leadership {
         let (mut left, mut start) = (pointer.bytes + self.log.borrow().tiers().local_only_bytes(), 0);
         while let Some(object) = self.remote.catalog.find(self.id, &pointer, start, i64::MIN).await? {
             let retention = self.log.borrow().config().retention;
-            if object.to > pointer.start && !retention.allows_deleting(&as_unit(object.summary()), left, now_ms) {
+            if object.to > pointer.start && !retention.allows_deleting(&self.unit_of(object.summary()), left, now_ms) {
                 break;
             }
             (left, start) = (left.saturating_sub(object.bytes), object.to);

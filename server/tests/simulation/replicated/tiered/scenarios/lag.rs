@@ -68,3 +68,21 @@ fn evicted_markers_and_aborted_records_have_no_age() {
         client.retry(async |clients, router, id| load::delete_before(clients, router, id, 8).await);
     });
 }
+
+#[test]
+fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
+    with_idle(1, Topic::Kept, |client, _, nemesis| {
+        let world = &client.cluster.world;
+        client.kill(client.broker(3));
+        world.jump_wall_clock(client.broker(3).broker, 1_800_000);
+        client.broker(3).set_setting("log.retention.check.interval.ms", Some("500"));
+        nemesis.start_all();
+        client.move_to(&[2, 3], 2);
+        client.set_config(TOPIC_RESOURCE, "kept", "retention.ms", "1200000");
+        client.produce(records(0..5));
+        client.wait_for_eviction(5);
+        client.move_to(&[3, 2], 2);
+        world.run_for(ms(10_000));
+        assert_eq!(client.offset(LOG_START), 0, "the records are only seconds old");
+    });
+}

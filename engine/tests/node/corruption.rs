@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use engine::inspect;
 use engine::io::Io;
-use engine::io::sim::{CrashKind, NodeId, World};
+use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
@@ -434,6 +434,19 @@ fn swapped_directories_are_untouched_until_restored() {
         of_both(files(&broker.world, broker.node)) == of_both(snapshot.files.clone()),
         "topic deletion must keep the swapped directories"
     );
+}
+
+#[test]
+fn verify_accepts_a_metadata_log_between_its_two_renames() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    Broker::start(world.clone(), node, TestNode::config(1), 1, &[]).stop();
+    let path = Path::new("/data/@metadata/log-b");
+    let content = world.file_content(node, path).expect("the file exists");
+    world.lose_file(node, path).expect("the file exists");
+    assert_eq!(world.block_on(node, verify), 1);
+    world.put_file(node, &path.with_extension("new"), &content);
+    assert_eq!(world.block_on(node, verify), 0);
 }
 
 #[test]

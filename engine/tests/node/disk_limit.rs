@@ -149,6 +149,22 @@ fn a_file_that_exceeds_the_limit_by_itself_deletes_no_records() {
     assert_ne!(broker.append_keyed(broker.id(0), 70), ErrorCode::None);
 }
 
+#[test]
+fn batch_that_exceeds_the_space_below_the_limit_is_logged() {
+    let log = testkit::CapturedLog::start();
+    let broker = broker_with(&[]);
+    let accepts_beside = |file_bytes: usize| {
+        broker.world.put_file(broker.node, Path::new("/data/@quarantine/old"), &vec![0; file_bytes]);
+        broker.world.run_for(Duration::from_secs(10));
+        broker.append_value(broker.id(0), 0, b"small") == ErrorCode::None
+    };
+    let mut sizes = (MAX_RECORD_BYTES as usize / 4 * 3..LIMIT as usize).step_by(100_000);
+    let full = sizes.find(|bytes| !accepts_beside(*bytes)).expect("the limit is enforced");
+    assert!(accepts_beside(full - 200_000));
+    assert_ne!(broker.append_value(broker.id(0), 0, &vec![1; 600_000]), ErrorCode::None);
+    log.assert_lines(1, &["waiting for space below --max-disk"]);
+}
+
 /// Counting the startup reserves against such a limit would delete every record of an existing node.
 #[test]
 fn limit_below_the_fixed_part_stops_only_a_new_node() {

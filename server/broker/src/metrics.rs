@@ -152,7 +152,7 @@ fn example_node(core: &CoreStats) -> Node {
         id,
         before: None,
         now: Some(Placement { data_dir: 0, bytes: 0 }),
-        offsets: Some(LeaderOffsets { start: 0, committed: 0, end: 0, blocked_at: None }),
+        offsets: Some(LeaderOffsets { start: 0, committed: 0, end: 0, blocked_at: None, blocked_ms: 0 }),
         produced_records: 0,
         produced_bytes: 0,
     };

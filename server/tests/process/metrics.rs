@@ -269,3 +269,18 @@ fn idle_single_node_reports_no_queued_controller_request() {
     let (_, page) = get(http_address(&broker.log()), "/metrics");
     assert!(page.contains("\ncorelog_controller_queued_requests 0\n"), "{page}");
 }
+
+#[test]
+fn age_of_an_open_transaction_survives_a_restart() {
+    let folder = Folder::new("metrics-transaction-age");
+    let (broker, _) = start_with_metrics(&folder, &["--node-id", "0"]);
+    let stage = crate::staging::Stage(broker.address);
+    stage.create("a", &[&[0]], &[]);
+    stage.open_transaction("payments", &["a"]);
+    assert!(broker.stop().status.success());
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let (_broker, address) = start_with_metrics(&folder, &["--node-id", "0"]);
+    let age = || Some(scrape(address).value("corelog_oldest_open_transaction_seconds")).filter(|age| *age > 0.0);
+    let age = await_some("the transaction to be reported", age);
+    assert!(age >= 3.0, "the age is {age} s");
+}

@@ -22,6 +22,8 @@ pub struct LeaderOffsets {
     pub end: i64,
     /// The last stable offset, if an open transaction holds it below the high watermark.
     pub blocked_at: Option<i64>,
+    /// The time since the record at `blocked_at` was appended, in milliseconds. 0 without such a record.
+    pub blocked_ms: u64,
 }
 
 /// The change of one replica since its previous sample.

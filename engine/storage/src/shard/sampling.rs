@@ -17,6 +17,7 @@ use super::storage::LogStore;
 use crate::io::YieldBudget;
 use crate::log::PartitionId;
 use crate::log::partition::DirtyList;
+use crate::log::partition::lag::record_age;
 
 /// Takes the samples of one shard's partitions.
 pub struct PartitionSampler {
@@ -76,7 +77,8 @@ impl PartitionSampler {
             let (committed, stable) = (log.committed_end(), log.last_stable_offset());
             let is_blocked = stable < committed && log.producers().first_open_offset().is_some();
             let (start, end) = (log.earliest_offset(), log.log_end_offset());
-            LeaderOffsets { start, committed, end, blocked_at: is_blocked.then_some(stable) }
+            let blocked_ms = if is_blocked { record_age(&log, stable, self.context.io.wall_clock_ms()).ms } else { 0 };
+            LeaderOffsets { start, committed, end, blocked_at: is_blocked.then_some(stable), blocked_ms }
         });
         log.retain_in_list(DirtyList::Sample);
         // The high watermark advances, and a truncation ends, without marking the log as changed.

@@ -60,7 +60,7 @@ pub(super) fn render(text: &mut Renderer<'_>, node: &Node) {
     traffic(text, snapshot, image, &image.broker_values(&node.settings));
     sizes(text, snapshot, image, options.max_series);
     let help = "Longest time in seconds for which one open transaction has blocked read_committed consumers of a \
-                partition led by this broker. Starts again after a leader change.";
+                partition led by this broker.";
     text.family("corelog_oldest_open_transaction_seconds", "gauge", help);
     let oldest = snapshot.open_transactions.values().max().copied().unwrap_or_default();
     text.sample("corelog_oldest_open_transaction_seconds", "", oldest.as_secs());

@@ -132,8 +132,9 @@ pub struct TopicTable {
     dir_bytes: BTreeMap<usize, u64>,
     /// Empty unless the options need them.
     leaders: BTreeMap<PartitionId, LeaderRow>,
-    /// For each led partition with an open transaction: the last stable offset, and when it was first seen there.
-    blocked: BTreeMap<PartitionId, (i64, Instant)>,
+    /// For each led partition with an open transaction: the last stable offset, when it was first seen there, and the
+    /// age of the transaction at that time.
+    blocked: BTreeMap<PartitionId, (i64, Instant, Duration)>,
 }
 
 impl TopicTable {
@@ -180,9 +181,9 @@ impl TopicTable {
             Some((offsets, placement)) => self.leaders.insert(id, LeaderRow { offsets, size_bytes: placement.bytes }),
             None => self.leaders.remove(&id),
         };
-        match offsets.and_then(|offsets| offsets.blocked_at) {
-            Some(offset) if self.blocked.get(&id).is_some_and(|(known, _)| *known == offset) => {}
-            Some(offset) => _ = self.blocked.insert(id, (offset, now)),
+        match offsets.and_then(|offsets| Some((offsets.blocked_at?, offsets.blocked_ms))) {
+            Some((offset, _)) if self.blocked.get(&id).is_some_and(|(known, ..)| *known == offset) => {}
+            Some((offset, age_ms)) => _ = self.blocked.insert(id, (offset, now, Duration::from_millis(age_ms))),
             None => _ = self.blocked.remove(&id),
         }
     }
@@ -214,7 +215,7 @@ impl TopicTable {
     pub(crate) fn memory_bytes(&self) -> usize {
         let entries = self.topics.len() * size_of::<(Uuid, TopicEntry)>()
             + self.leaders.len() * size_of::<(PartitionId, LeaderRow)>()
-            + self.blocked.len() * size_of::<(PartitionId, (i64, Instant))>();
+            + self.blocked.len() * size_of::<(PartitionId, (i64, Instant, Duration))>();
         entries * MAP_OVERHEAD + self.series * size_of::<Traffic>()
     }
 
@@ -261,7 +262,7 @@ impl TopicTable {
 
     /// Returns how long the oldest open transaction of each led partition has held back its last stable offset.
     pub(crate) fn open_transactions(&self, now: Instant) -> BTreeMap<PartitionId, Duration> {
-        self.blocked.iter().map(|(id, (_, since))| (*id, now.since(*since))).collect()
+        self.blocked.iter().map(|(id, (_, since, age))| (*id, *age + now.since(*since))).collect()
     }
 
     /// Returns up to `max` topics that follow `after`, each with its recent bytes per second, size and total traffic.
@@ -324,8 +325,8 @@ mod tests {
     fn transaction_age_restarts_when_the_stable_offset_moves() {
         let mut table = TopicTable::default();
         let mut age_at = |seconds: u64, blocked_at| {
-            let (offsets, now) =
-                (LeaderOffsets { start: 0, committed: 9, end: 9, blocked_at }, Instant(seconds * 1_000_000_000));
+            let offsets = LeaderOffsets { start: 0, committed: 9, end: 9, blocked_at, blocked_ms: 0 };
+            let now = Instant(seconds * 1_000_000_000);
             let before = (seconds > 0).then_some(0);
             table.apply(&PartitionSample { offsets: Some(offsets), ..sample(1, before, Some(0), 0) }, now);
             table.open_transactions(now).into_values().next().map(|age| age.as_secs())

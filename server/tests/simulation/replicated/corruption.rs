@@ -210,6 +210,8 @@ fn check_repair_log(are_both_corrupt: bool) {
         let (repaired, impossible) = if are_both_corrupt { (0, 2) } else { (1, 0) };
         log.assert_lines(repaired, &["repaired corrupt records", "partition=kept-0"]);
         log.assert_lines(impossible, &["cannot be repaired", "partition=kept-0"]);
+        let counted: i64 = first.stats().iter().map(|core| core.housekeeping.corrupt_ranges.get()).sum();
+        assert_eq!(counted > 0, are_both_corrupt, "corelog_corrupt_ranges is {counted}");
 
         if are_both_corrupt {
             // Undo the corruption, because the scenario ends by reading every replica.

@@ -197,12 +197,15 @@ impl MetadataLog {
         let finals = [read_unlocked(io, directory, NAMES[0]).await?, read_unlocked(io, directory, NAMES[1]).await?];
         let pending =
             [read_unlocked(io, directory, NEW_NAMES[0]).await?, read_unlocked(io, directory, NEW_NAMES[1]).await?];
-        let (_, merged) = merge_copies(directory, &finals, &pending)?;
+        let (header, merged) = merge_copies(directory, &finals, &pending)?;
         // A copy that ends in a torn append counts as intact.
         let is_intact = |copy: &Option<(File, CopyContents)>| {
             copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content))
         };
-        let corrupt = NAMES.iter().zip(&finals).filter(|(_, copy)| !is_intact(copy)).map(|(name, _)| *name).collect();
+        // After a crash between the two renames, the second copy still has its temporary name.
+        let is_older = |copy: &CopyContents| copy.header().is_some_and(|it| it.generation < header.generation);
+        let awaits_rename = |at: usize| is_intact(&pending[at]) && finals[at].iter().all(|(_, copy)| is_older(copy));
+        let corrupt = (0..2).filter(|at| !is_intact(&finals[*at]) && !awaits_rename(*at)).map(|at| NAMES[at]).collect();
         Ok((merged.batches, corrupt))
     }
 

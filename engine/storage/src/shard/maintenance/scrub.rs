@@ -10,6 +10,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::or;
+
+use crate::io::local::Notify;
 use crate::io::{RateLimiter, YieldBudget, ceil_seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
@@ -21,9 +24,18 @@ use crate::shard::node_events::ScrubTotals;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
 
-/// The corrupt offset ranges found by the latest background checksum verification of each partition.
-type CorruptRanges = BTreeMap<PartitionId, Vec<Range<i64>>>;
+/// The result of the latest background checksum verification of one partition.
+#[derive(Clone, PartialEq)]
+struct Findings {
+    /// The corrupt offset ranges, in order.
+    ranges: Vec<Range<i64>>,
+    /// [`Repairs::successes`] when the verification began. Any later repair may have made a range intact.
+    repairs: u64,
+}
 
+const ALL_OFFSETS: Range<i64> = 0..i64::MAX;
+/// How often a shard with corrupt ranges checks whether a repair has succeeded.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long background checksum verification pauses after a read error. While verification is disabled, this is also
 /// how often its config is checked.
 const PAUSE: Duration = Duration::from_mins(1);
@@ -33,7 +45,8 @@ pub(crate) struct Scrubber {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     repairs: Rc<Repairs>,
-    corruption: RefCell<CorruptRanges>,
+    corruption: RefCell<BTreeMap<PartitionId, Findings>>,
+    corruption_found: Notify,
 }
 
 impl Scrubber {
@@ -43,11 +56,46 @@ impl Scrubber {
             store: store.clone(),
             repairs: repairs.clone(),
             corruption: RefCell::default(),
+            corruption_found: Notify::default(),
         }
     }
 
     /// The scrub task. Verifies all logs repeatedly until the shard shuts down.
     pub(in crate::shard) async fn run_scrubber(self: Rc<Self>) {
+        or(self.run_passes(), self.recheck_after_repairs()).await;
+    }
+
+    /// Verifies the known corrupt ranges again after a repair, which also repairs the rest of a large range. Never
+    /// returns.
+    async fn recheck_after_repairs(&self) {
+        loop {
+            self.corruption_found.wait_until(|| (!self.corruption.borrow().is_empty()).then_some(())).await;
+            self.context.io.sleep(RECHECK_INTERVAL).await;
+            let repairs = self.repairs.successes();
+            let is_outdated = |(id, known): (&PartitionId, &Findings)| (known.repairs != repairs).then_some(*id);
+            let outdated: Vec<PartitionId> = self.corruption.borrow().iter().filter_map(is_outdated).collect();
+            let mut limiter = RateLimiter::new(self.context.io.now());
+            let rate = SCRUB_BYTES_PER_SECOND / self.context.shards as u64;
+            for id in outdated {
+                let Some(known) = self.corruption.borrow().get(&id).cloned() else { continue };
+                let Some(log) = self.context.partitions.borrow().get(&id).map(|it| it.log.clone()) else { continue };
+                let (found, is_complete) = self.scrub_log(&log, &known.ranges, &mut limiter, rate).await;
+                // A scrub pass may have stored newer findings meanwhile.
+                if self.corruption.borrow().get(&id) == Some(&known) {
+                    self.store_findings(id, if is_complete { found } else { Findings { repairs, ..known } });
+                }
+            }
+        }
+    }
+
+    fn store_findings(&self, id: PartitionId, findings: Findings) {
+        self.corruption.borrow_mut().insert(id, findings);
+        if self.count_corruption() > 0 {
+            self.corruption_found.notify();
+        }
+    }
+
+    async fn run_passes(&self) {
         loop {
             let interval_ms =
                 self.context.image().broker_values(&self.context.settings).number("log.scrub.interval.ms");
@@ -78,13 +126,13 @@ impl Scrubber {
     /// the others.
     pub(in crate::shard) fn count_corruption(&self) -> usize {
         let mut corruption = self.corruption.borrow_mut();
-        corruption.retain(|id, ranges| {
+        corruption.retain(|id, Findings { ranges, .. }| {
             let start =
                 self.context.partitions.borrow().get(id).map_or(i64::MAX, |it| it.log.borrow().log_start_offset());
             ranges.retain(|range| range.end > start);
             !ranges.is_empty()
         });
-        let ranges = corruption.values().map(Vec::len).sum();
+        let ranges = corruption.values().map(|findings| findings.ranges.len()).sum();
         self.context.io.stats().housekeeping.corrupt_ranges.set(ranges as i64);
         ranges
     }
@@ -123,17 +171,27 @@ impl Scrubber {
                 break;
             }
             let Some(log) = log_of(&id) else { continue };
-            let found = self.scrub_log(&log, &mut limiter, rate).await;
-            self.corruption.borrow_mut().insert(id, found);
-            self.count_corruption();
+            let (found, _) = self.scrub_log(&log, &[ALL_OFFSETS], &mut limiter, rate).await;
+            Scrubber::log_corruption(&log, &found.ranges);
+            self.store_findings(id, found);
         }
         limiter.total_bytes()
     }
 
-    /// Verifies the checksums of one log and returns the corrupt offset ranges that could not be repaired.
-    async fn scrub_log(&self, log: &SharedLog, limiter: &mut RateLimiter, bytes_per_second: u64) -> Vec<Range<i64>> {
+    /// Verifies the checksums of at least the `wanted` offsets of one log, which must be in order. Returns the corrupt
+    /// ranges that could not be repaired, and false if a read error ended the verification.
+    async fn scrub_log(
+        &self,
+        log: &SharedLog,
+        wanted: &[Range<i64>],
+        limiter: &mut RateLimiter,
+        bytes_per_second: u64,
+    ) -> (Findings, bool) {
+        let repairs = self.repairs.successes();
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
         while !self.context.is_shutting_down() && !log.borrow().is_deleted() {
+            let Some(next) = wanted.iter().find(|range| range.end > offset) else { break };
+            offset = offset.max(next.start);
             match scrub::scrub_step(&self.context.io, &self.store.open_segments, log, offset).await {
                 Ok(Some(ScrubProgress { next_offset, bytes, corrupt })) => {
                     self.context.io.stats().housekeeping.scrubbed_bytes.add(bytes);
@@ -156,20 +214,23 @@ impl Scrubber {
                 Err(error) => {
                     self.warn_scrub_failed(log, &error);
                     self.context.io.sleep(PAUSE).await;
-                    break;
+                    return (Findings { ranges: found, repairs }, false);
                 }
             }
         }
+        (Findings { ranges: found, repairs }, true)
+    }
+
+    fn log_corruption(log: &SharedLog, found: &[Range<i64>]) {
         if !found.is_empty() {
             tracing::error!(
                 partition = %log.borrow().name,
-                offsets = %format_ranges(&found),
+                offsets = %format_ranges(found),
                 "the scrub (background checksum verification) found corrupt records; fetches of these offsets fail \
                  with CORRUPT_MESSAGE. The broker can repair the records only if another replica has them intact. \
                  Check the device"
             );
         }
-        found
     }
 
     fn warn_scrub_failed(&self, log: &SharedLog, error: &io::Error) {

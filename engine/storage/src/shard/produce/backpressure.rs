@@ -29,6 +29,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout is short because a waiting batch also blocks the batches queued behind it, even those for other disks.
 /// After a timeout, batches for the same directory fail immediately until the quota is raised.
 const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
+const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Tracks how long a shortage of disk space or memory has been making appends time out. Once it has lasted too long,
 /// further batches fail without waiting.
@@ -37,6 +38,7 @@ pub(crate) struct Backpressure {
     /// The period during which appends have been starved of disk space or memory, as (start of the shortage, time of
     /// the latest timeout). `None` if the most recent append that waited did not time out.
     starved: Cell<Option<(Instant, Instant)>>,
+    next_max_disk_warning: Cell<Instant>,
 }
 
 impl Shard {
@@ -107,6 +109,9 @@ impl Shard {
             }
             let until = if has_multiple_dirs { deadline.min(self.context.io.now() + QUOTA_TIMEOUT) } else { deadline };
             let waited = self.wait_or_reject(id, space, until).await;
+            if waited == Err(ErrorCode::RequestTimedOut) {
+                self.warn_if_near_max_disk(size);
+            }
             if has_multiple_dirs && waited == Err(ErrorCode::RequestTimedOut) {
                 self.context.with_data_dir(id, DirAssignment::mark_starved);
                 return Err(ErrorCode::KafkaStorageError);
@@ -136,6 +141,22 @@ impl Shard {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Logs that a batch of `size` bytes got no quota, if `--max-disk` is the cause. The quotas of other shards and
+    /// directories can hold up to half of the space below the limit.
+    fn warn_if_near_max_disk(&self, size: usize) {
+        let free_bytes = self.store.data_dirs.below_max_disk();
+        let now = self.context.io.now();
+        if size as u64 > free_bytes / 2 && now >= self.backpressure.next_max_disk_warning.get() {
+            self.backpressure.next_max_disk_warning.set(now + WARNING_INTERVAL);
+            tracing::warn!(
+                batch_bytes = size,
+                free_bytes,
+                "a batch timed out waiting for space below --max-disk; raise --max-disk, delete topics or records, or \
+                 produce smaller batches"
+            );
+        }
     }
 
     /// Returns true if `size` more bytes fit in this shard's disk space quota for the partition's data directory. The

@@ -6,7 +6,7 @@
 //!
 //! If a replica that may have the data does not answer, the repair is deferred and retried in the background.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
@@ -50,6 +50,8 @@ pub(crate) struct Repairs {
     pending: RefCell<BTreeSet<(PartitionId, i64)>>,
     /// Notified when a repair is queued or finished.
     notify: Notify,
+    /// The number of repairs that have made a corrupt range intact.
+    successes: Cell<u64>,
     pub(in crate::shard) corruption_log: CorruptionLog,
 }
 
@@ -61,8 +63,14 @@ impl Repairs {
             router: router.clone(),
             pending: RefCell::default(),
             notify: Notify::default(),
+            successes: Cell::default(),
             corruption_log: CorruptionLog::default(),
         }
+    }
+
+    /// Returns the number of repairs that have made a corrupt range intact.
+    pub(in crate::shard) fn successes(&self) -> u64 {
+        self.successes.get()
     }
 
     /// Queues a repair of the corrupt batches around `offset` from another replica, and waits until it has been
@@ -139,7 +147,10 @@ impl Repairs {
         // A missing range is filled from its start, one piece per iteration.
         loop {
             match repair::examine(&self.context.io, &self.store.open_segments, log, offset).await? {
-                RangeStatus::Intact => return Ok(()),
+                RangeStatus::Intact => {
+                    self.successes.update(|count| count + u64::from(last.is_some()));
+                    return Ok(());
+                }
                 RangeStatus::Unknown => {
                     return Err(io::Error::other("no index entry describes the corrupt range").into());
                 }

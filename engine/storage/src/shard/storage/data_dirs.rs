@@ -351,6 +351,11 @@ impl DataDirs {
         self.all[number].copy_space.get().unwrap_or(u64::MAX)
     }
 
+    /// Returns the unused bytes below a `--max-disk` size, as of the last grant. Effectively unlimited without one.
+    pub(crate) fn below_max_disk(&self) -> u64 {
+        self.below_max_disk.get()
+    }
+
     /// Returns true if a data directory is near `--max-disk`.
     pub(crate) fn is_any_short(&self) -> bool {
         self.all.iter().any(|dir| dir.reclaim_slack.get().is_some())

@@ -3,7 +3,8 @@
 # kcat and loadgen can produce and consume. The last line gives the path of corelog; loadgen is in the same folder.
 #   CARGO          cargo command
 #   PROFILE        cargo profile (release)
-#   STATIC_TARGET  target triple, such as x86_64-unknown-linux-musl (the host's)
+#   STATIC_TARGET  target triple, such as x86_64-unknown-linux-musl (the host's). Binaries for another architecture
+#                  only print their versions, under qemu-user
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
@@ -13,18 +14,24 @@ TRIPLE=${STATIC_TARGET:-$(rustc -vV | sed -n 's/^host: //p')}
 FEATURES=+crt-static
 [[ $TRIPLE != aarch64-* ]] || FEATURES+=,+crc
 # With --target, RUSTFLAGS does not apply to build scripts and procedural macros.
-RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=$FEATURES" "${CARGO:-cargo}" build --profile "$PROFILE" \
+RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=$FEATURES" "${CARGO:-cargo}" build --locked --profile "$PROFILE" \
   --manifest-path "$ROOT/Cargo.toml" --target "$TRIPLE" --package corelog --package corelog-loadgen \
   --bin corelog --bin loadgen
 BINARY=$TARGET/$TRIPLE/$PROFILE/corelog
 LOADGEN=$TARGET/$TRIPLE/$PROFILE/loadgen
 
 fail() { echo "FAILED: $*"; exit 1; }
+print_result() { echo "static: $BINARY ($(stat -c %s "$BINARY") bytes)"; }
 for binary in "$BINARY" "$LOADGEN"; do
   [[ $(readelf --program-headers "$binary") != *INTERP* ]] || fail "$binary needs a dynamic loader"
   [[ $(readelf --dynamic "$binary") != *NEEDED* ]] || fail "$binary needs shared libraries"
 done
 if command -v file >/dev/null; then file -L "$BINARY"; fi
+if [ "${TRIPLE%%-*}" != "$(uname -m)" ]; then
+  for binary in "$BINARY" "$LOADGEN"; do "qemu-${TRIPLE%%-*}" "$binary" --version; done
+  print_result
+  exit
+fi
 ldd "$BINARY" 2>&1 | sed 's/^[[:space:]]*/ldd: /' || true
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-static.XXXXXX"); PID=
@@ -43,4 +50,4 @@ fi
 "$LOADGEN" run -b "localhost:${ADDRESS##*:}" --duration 1s --rate 100 >"$WORK/loadgen.log" 2>&1 ||
   fail "$(cat "$WORK/loadgen.log")"
 kill -TERM $PID; wait $PID || fail "the broker did not stop cleanly"; PID=
-echo "static: $BINARY ($(stat -c %s "$BINARY") bytes)"
+print_result

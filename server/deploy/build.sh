@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the release files for x86-64 or AArch64. See server/docs/deployment.md.
+# Builds the packages for one architecture, x86-64 or AArch64. See server/docs/deployment.md.
 #   server/deploy/build.sh [FORMAT...]   the default is all formats
 # Formats:
 #   tar    corelog and loadgen, with the sample configuration, the systemd unit, manual pages and completions
@@ -11,16 +11,16 @@
 #                      another architecture need its binutils and qemu-user
 #   PROFILE            cargo profile of a new build (release-lto)
 #   OUT                output directory (target/packages)
-#   PACKAGER           name and address in the packages
+#   PACKAGER           "NAME <ADDRESS>" in the packages (the copyright holder, without an address)
+#   GLIBC_VERSION      version of the source package of glibc in static binaries (that of this machine's compiler)
 #   SOURCE_DATE_EPOCH  time of the packaged files (that of the last commit)
 set -euo pipefail
 umask 022
 DEPLOY=$(cd "$(dirname "$0")" && pwd)
 ROOT=$(cd "$DEPLOY/../.." && pwd)
 OUT=$(realpath -m "${OUT:-${CARGO_TARGET_DIR:-$ROOT/target}/packages}")
-PACKAGER=${PACKAGER:-Corelog maintainers <maintainers@corelog.example>}
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}
-export SOURCE_DATE_EPOCH
+PACKAGER=${PACKAGER:-The Corelog authors}
+source "$DEPLOY/lib.sh"
 
 fail() { echo "build.sh: $*" >&2; exit 1; }
 need() { command -v "$1" >/dev/null || fail "$1 is missing; install the package $2"; }
@@ -75,6 +75,10 @@ if [[ $(readelf --dynamic "$BINARY" "$LOADGEN") == *NEEDED* ]]; then
 fi
 LINKAGE=dynamic
 for binary in "$BINARY" "$LOADGEN"; do [[ $(readelf --dynamic "$binary") == *NEEDED* ]] || LINKAGE=static; done
+if [ $LINKAGE = static ]; then
+  GLIBC_VERSION=${GLIBC_VERSION:-$(glibc_version $ARCH)} || fail "cannot find the version of glibc; set GLIBC_VERSION"
+  export GLIBC_VERSION
+fi
 
 # The files that all formats share, laid out as in the RPM package.
 FILES=$WORK/files
@@ -97,14 +101,13 @@ corelog completions fish >"$SHARE/fish/vendor_completions.d/corelog.fish"
 corelog completions zsh >"$SHARE/zsh/site-functions/_corelog"
 
 build_tar() {
-  tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" \
-    --transform="s,^\.,$NAME," --directory="$FILES" . | gzip -n >"$OUT/$NAME.tar.gz"
+  write_archive "$FILES" "$NAME"
   # For turning the addresses in a backtrace into function names.
   "${BINUTILS}objcopy" --only-keep-debug "$BINARY" "$OUT/$NAME.debug"
 }
 
 build_deb() {
-  local tree=$WORK/deb control
+  local tree=$WORK/deb author=$PACKAGER control
   local doc=$tree/usr/share/doc/corelog
   cp -a "$FILES" "$tree"
   mv "$tree/usr/lib" "$tree/lib"
@@ -113,9 +116,14 @@ build_deb() {
   rm -r "$tree/usr/share/licenses"
   install -m 644 "$DEPLOY/deb/copyright" "$doc/"
   install -D -m 644 "$DEPLOY/deb/lintian-overrides" "$tree/usr/share/lintian/overrides/corelog"
+  if [[ $PACKAGER != *@* ]]; then
+    cat "$DEPLOY/deb/lintian-overrides-no-address" >>"$tree/usr/share/lintian/overrides/corelog"
+  fi
   gzip -9n <"$doc/changelog.md" >"$doc/changelog.gz"
+  # The syntax of the changelog requires the angle brackets.
+  [[ $author == *'>' ]] || author+=' <>'
   printf 'corelog (%s-1) stable; urgency=medium\n\n  * See changelog.gz.\n\n -- %s  %s\n' \
-    "$PACKAGE_VERSION" "$PACKAGER" "$(date -u -R -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.Debian.gz"
+    "$PACKAGE_VERSION" "$author" "$(date -u -R -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.Debian.gz"
 
   control=$(<"$DEPLOY/deb/control")
   control=${control/@VERSION@/"$PACKAGE_VERSION"}
@@ -156,6 +164,5 @@ build_image() {
 }
 
 for format in "$@"; do "build_$format"; done
-cd "$OUT"
-find . -maxdepth 1 -type f -name 'corelog*' -printf '%P\0' | LC_ALL=C sort -z | xargs -0 -r sha256sum >SHA256SUMS
+write_checksums
 echo "build.sh: wrote $* to $OUT"

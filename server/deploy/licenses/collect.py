@@ -3,8 +3,9 @@
 
     collect.py TARGET static|dynamic
 
-TARGET is a Rust target triple. A static binary also contains the C library. The script reads every license file in each
-linked crate, including those of the C code that a crate bundles. It fails if a component has no text.
+TARGET is a Rust target triple. A static binary also contains the C library, whose version must be in GLIBC_VERSION.
+The script reads every license file in each linked crate, including those of the C code that a crate bundles. It fails
+if a component has no text.
 """
 
 import html
@@ -51,7 +52,7 @@ GLIBC_FILES = [
 
 
 def fail(message):
-    sys.exit(f"collect.py: {message}")
+    sys.exit(f"{Path(sys.argv[0]).name}: {message}")
 
 
 def output_of(*words):
@@ -96,16 +97,20 @@ def crate_component(crate):
     return description, texts
 
 
-def console_components():
-    """Yields the libraries in the table of the console's vendor folder, which must list every file there."""
+def console_libraries():
+    """Returns the name, version, license and license file of each library in the console's vendor folder."""
     folder = ROOT / "server/console/vendor"
     table = read(folder / "README.md")
     rows = re.findall(r"^\| (\S+) \| (\S+) \| \[(\S+)\]\((\S+)\) \|", table, re.MULTILINE)
     listed = {"README.md", *(row[3] for row in rows), *re.findall(r"^\|.*?\| `(\S+)` \|", table, re.MULTILINE)}
     if unlisted := {path.name for path in folder.iterdir()} - listed:
         fail(f"{folder}/README.md gives no license for {', '.join(sorted(unlisted))}")
-    for name, version, license_name, file in rows:
-        yield f"{name} {version}, in the web console\nLicense: {license_name}", {file: read(folder / file)}
+    return [(name, version, license_name, folder / file) for name, version, license_name, file in rows]
+
+
+def console_components():
+    for name, version, license_name, file in console_libraries():
+        yield f"{name} {version}, in the web console\nLicense: {license_name}", {file.name: read(file)}
 
 
 def standard_library_component():
@@ -120,7 +125,8 @@ def c_library_component(target):
     files = next((files for files in GLIBC_FILES if all(map(os.path.exists, files))), None)
     if not target.endswith("-gnu") or not files:
         fail(f"found no license for the C library of {target}; expected glibc, and the files {GLIBC_FILES[0]}")
-    description = "The GNU C Library\nLicense: LGPL-2.1-or-later\nSource: https://sourceware.org/glibc/"
+    notice = read(HERE / "glibc-notice.txt")
+    description = notice.format(version=os.environ["GLIBC_VERSION"], architecture=target.split("-")[0])
     return description, {Path(file).name: read(file) for file in files}
 
 
@@ -145,4 +151,5 @@ def main():
         print(f"\n{'=' * 30} Text {number} {'=' * 30}\n\n{text.rstrip()}")
 
 
-main()
+if __name__ == "__main__":
+    main()

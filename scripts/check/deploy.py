@@ -61,7 +61,8 @@ def passed(description):
 
 
 def package(extension):
-    [path] = PACKAGES.glob(f"*.{extension}")
+    architecture = ARCHITECTURE if extension == "deb" else platform.machine()
+    [path] = PACKAGES.glob(f"*{architecture}.{extension}")
     return path
 
 
@@ -225,6 +226,40 @@ def check_deb():
         shell("dpkg -i /corelog.deb && systemctl start corelog")
         topic.verify()
         passed("a purge stops the node and keeps the data")
+
+
+def tutorial_script():
+    """Returns the commands of the getting-started page for a secure cluster, with a load test before the clean-up."""
+    page = (ROOT / "server/docs/getting-started.md").read_text()
+    section = page.split("\n## Run a secure cluster on one machine\n")[1].split("\n## ")[0]
+    *steps, clean_up = re.findall(r"^```sh\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+    # `cluster status` fails while a node starts or catches up. A reader would repeat the command.
+    steps = [step.replace("corelog cluster status", "retry corelog cluster status") for step in steps]
+    prelude = """
+        trap 'tail -n 20 node?.log >&2' ERR
+        retry() { for _ in {1..30}; do "$@" && return; sleep 1; done; "$@"; }"""
+    return "\n".join([prelude, *steps, "loadgen run --duration 5s --rate 1000", clean_up])
+
+
+def check_tutorial():
+    root = WORK / "tutorial-root"
+    run("cp", "-a", DEBIAN, root)
+    shutil.copy(package("deb"), root / "corelog.deb")
+    (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
+    (root / "tutorial.sh").write_text(tutorial_script())
+    (root / "tutorial.sh").chmod(0o644)
+    with boot(root) as shell:
+        shell("dpkg -i /corelog.deb && useradd --create-home reader")
+        output = shell("runuser --login reader --command 'bash -eE -o pipefail /tutorial.sh'")
+        assert output.count("The cluster is healthy: 3 nodes are up") == 2 and "\nhello\nworld" in output, output
+        passed("an ordinary user runs the page's secure cluster, replaces a disk, and runs loadgen against the cluster")
+
+        shell("systemctl start corelog && corelog topic create kept && echo hello | corelog topic produce kept")
+        shell("dpkg --remove corelog")
+        assert not is_listening(9092) and not any((root / "usr/bin" / it).exists() for it in ("corelog", "loadgen"))
+        shell("dpkg -i /corelog.deb && systemctl start corelog")
+        assert shell("corelog topic consume kept") == "hello"
+        passed("a removal stops the service and keeps its data")
 
 
 def check_rpm():

@@ -5,6 +5,7 @@
 # Checks:
 #   lint            lintian and rpmlint, and the programs and license texts in every package
 #   deb             install, run under systemd, reload, hang a core, upgrade and remove, in a booted Debian 12 container
+#   tutorial        install the deb there, run the secure cluster of getting-started.md and loadgen, and remove the deb
 #   rpm             install, run and remove, in a Debian 12 root directory
 #   image           the entry point, under Corelog's seccomp profile and under Docker's default profile
 #   compose         the services of compose.yaml, started with runc
@@ -14,12 +15,14 @@
 #   kubernetes      the chart's pods, started with runc: bootstrap, external access, rolling restart and a lost volume
 # Environment (defaults in parentheses):
 #   BINARY, LOADGEN  existing binaries of corelog and loadgen (a new static build)
+#   RELEASE          output directory of scripts/release.sh, whose packages and image to test (new ones)
 #   DEPLOY_CACHE     directory for the Debian root and the test tools ($XDG_CACHE_HOME/corelog-deploy)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 case ${1:-} in -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/check/deploy.sh; exit ;; esac
 [ "$EUID" = 0 ] && command -v apt-get >/dev/null || { echo "deploy: needs root on a Debian host"; exit 77; }
 source scripts/lib/steps.sh
+source scripts/lib/conda.sh
 install_missing lintian:lintian rpmbuild:rpm rpmlint:rpmlint debootstrap:debootstrap systemd-nspawn:systemd-container \
   buildah:buildah podman:podman /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns \
   iptables:iptables runc:runc kcat:kcat ip:iproute2 strip:binutils python3:python3-venv go:golang-go \
@@ -37,9 +40,8 @@ if [ ! -x "$CACHE/venv/bin/kubernetes-validate" ]; then
   python3 -m venv "$CACHE/venv"
   "$CACHE/venv/bin/pip" install --quiet --disable-pip-version-check check-jsonschema==0.39.0 kubernetes-validate==1.37.0
 fi
-PATH=$CACHE/venv/bin:$PATH:$CACHE/helm/bin
-command -v helm >/dev/null ||
-  micromamba create --yes --quiet --prefix "$CACHE/helm" --channel conda-forge kubernetes-helm
+PATH=$CACHE/venv/bin:$PATH
+install_from_conda helm kubernetes-helm
 
 # Not in /tmp, which may be a tmpfs without direct I/O.
 WORK=$(mktemp -d /var/tmp/corelog-deploy.XXXXXX)
@@ -49,9 +51,15 @@ CHECKS=$*
 is_selected() { [[ -z $CHECKS || $CHECKS =~ $1 ]]; }
 formats=(image)
 if is_selected lint; then formats+=(tar); fi
-if is_selected 'lint|deb'; then formats+=(deb); fi
+if is_selected 'lint|deb|tutorial'; then formats+=(deb); fi
 if is_selected 'lint|rpm'; then formats+=(rpm); fi
-OUT=$WORK/packages server/deploy/build.sh "${formats[@]}"
+if [ -n "${RELEASE:-}" ]; then
+  mkdir -p "$WORK/packages/image"
+  cp "$RELEASE"/* "$WORK/packages/"
+  tar -xf "$RELEASE"/corelog-*-image.tar.gz --strip-components=1 -C "$WORK/packages/image"
+else
+  OUT=$WORK/packages server/deploy/build.sh "${formats[@]}"
+fi
 
 if is_selected testcontainers; then
   mvn -q -B -f scripts/check/testcontainers/pom.xml dependency:copy-dependencies -DoutputDirectory="$WORK/jars"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
 # A step that cannot run fails. `faults` and `deploy` need root, and `advisories` needs access to github.com.
-# `aarch64` needs micromamba.
+# `aarch64`, `deploy` and `workflows` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -18,12 +18,13 @@
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
+source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
   mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams flink
   burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain
-  avro-compatibility deploy soak)
+  avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -53,6 +54,12 @@ emulate() {
 
 step_deny() { cargo_deny bans licenses sources; }
 step_advisories() { cargo_deny advisories; }
+step_workflows() {
+  # actionlint checks the commands of a workflow only if it finds shellcheck.
+  install_missing shellcheck:shellcheck
+  install_from_conda actionlint actionlint
+  actionlint
+}
 step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --workspace --features corelog/planted planted; }
 step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
-# A step that cannot run fails. `faults` and `deploy` need root, and `advisories` needs access to github.com.
-# `aarch64`, `deploy` and `workflows` need micromamba.
+# A step that cannot run fails. `faults`, `deploy` and `soak` need root, and `advisories` needs access to github.com.
+# `aarch64`, `deploy`, `workflows` and `soak` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -13,6 +13,7 @@
 #   HTTP_REQUESTS  generated requests to the HTTP API (10000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
+#   ARCHIVE        existing release archive for the soak test (a new one from server/deploy/build.sh)
 #   BROKER         existing broker binary for flink, burrow, mirror and the emulated x86-64 machines (a new build)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
@@ -158,7 +159,13 @@ step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release;
 step_explain() { scripts/check/explain.sh; }
 step_avro_compatibility() { install_missing javac:default-jdk-headless mvn:maven; scripts/check/avro-compatibility.sh; }
 step_deploy() { scripts/check/deploy.sh; }
-step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
+step_soak() {
+  if [ -z "${ARCHIVE:-}" ]; then
+    OUT=$STEP_DIR/soak-packages server/deploy/build.sh tar
+    ARCHIVE=$(echo "$STEP_DIR"/soak-packages/corelog-*.tar.gz)
+  fi
+  ARCHIVE=$ARCHIVE scripts/chaos/soak.sh "${SOAK_HOURS:-2}"
+}
 
 case ${1:-} in
   '') set -- "${ALL_STEPS[@]}" ;;

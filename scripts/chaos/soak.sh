@@ -1,39 +1,50 @@
 #!/usr/bin/env bash
-# Runs one broker under mixed load for a long time and checks for leaks, slowdown and data loss.
+# Runs three nodes with TLS, ACLs and all features under faults, and checks for data loss, stalls, leaks and slowdown.
+# engine/docs/testing.md describes the clients, the faults and the checks.
 #   scripts/chaos/soak.sh [HOURS]      (2; fractions such as 0.05 are allowed)
 #   scripts/chaos/soak.sh --self-test  only verify that the checks can fail; every run does this first
-#
-# The load repeats every minute. It averages about 25 MB/s and stays under 20 GB on disk, with `--memory 512MiB`:
-#   - loadgen writes and verifies bursts of large batches and small records; the previous minute's topics are deleted
-#   - idempotent producers, two transactional producers, and groups of both protocols with changing members
-#   - recreated topics, a compacted topic with 1,000 keys, and a topic that retains only 4 MiB
-#   - tailing consumers, slow consumers, and 200 connections that send a request every 30 s
-#   - 1,200 nearly idle partitions, which together receive one record per second
-#
-# Kills (SIGKILL) start after the first hour, or halfway through a run shorter than two hours. They occur every five to
-# ten minutes, or once or twice in a short run. The `check-history` program of engine/checker verifies the clients'
-# event log, which includes any errors that loadgen found.
-#
-# One line of statistics is printed per minute (twelve lines in a run under 12 minutes). CPU cost is normalized by a
-# calibration workload, because the speed of a shared machine varies. Minutes with a restart are excluded. Checks:
-#   - memory is within 1.1 x --memory + 32 MiB, and neither memory nor the descriptor count grows
-#   - from the first quarter to the last, CPU per GB changes by at most 10% and produce p99 rises at most 1.5 times
-#   - no record is lost, duplicated or reordered
-# Runs under 20 minutes report the memory and performance trends but do not check them.
-# The last line is "soak: N passed, M failed". Exits with status 1 if any check failed.
-#   BROKER, LOADGEN  binaries (the release build, else the debug build)
-#   TMPDIR           directory for data and logs; the logs of a failed run are kept
-#   SOAK_CACHE       directory of the Python environment ($XDG_CACHE_HOME/corelog-kill9)
-#   CARGO            cargo command
+# A run of less than an hour reports the trends but does not check them. The first violation ends the run.
+# The last line is "soak: N passed, M failed". Needs root, for its own network namespaces.
+#   ARCHIVE       release archive from server/deploy/build.sh with the binary under test
+#   BROKER        the binary under test, without ARCHIVE (the release build)
+#   CHECKER       the check-history program of engine/checker (a new release build)
+#   SEED          seed for the order, targets and durations of the faults (random, and printed)
+#   LOAD          factor for the rates of the clients (1, which is about 1 MB/s)
+#   GAP_SECONDS   time from the recovery to the next fault (40). The trends need at least 30
+#   OUT           folder of the report (target/soak/DATE-TIME)
+#   TMPDIR        directory for data and logs, which are kept after a failure (/var/tmp)
+#   SOAK_CACHE    cache directory for the clients ($XDG_CACHE_HOME/corelog-soak)
+#   CARGO         cargo command
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-PYTHON_CACHE=${SOAK_CACHE:-${PYTHON_CACHE:-}}
-. "$ROOT/scripts/lib/python-client.sh"
-for DIR in "$TARGET/release" "$TARGET/debug"; do [ ! -x "$DIR/corelog" ] || break; done
-BROKER=${BROKER:-$DIR/corelog} LOADGEN=${LOADGEN:-$DIR/loadgen}
-cd "$ROOT"
-"${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history
-[ -x "$LOADGEN" ] || { "${CARGO:-cargo}" build --quiet --release -p corelog-loadgen; LOADGEN=$TARGET/release/loadgen; }
-exec "$PYTHON" "$ROOT/scripts/chaos/soak/run.py" "$@" --broker "$BROKER" --loadgen "$LOADGEN" \
-  --checker "$TARGET/release/check-history"
+HERE=$ROOT/scripts/chaos/soak
+STREAMS=$ROOT/scripts/chaos/kill-streams
+TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
+CACHE=${SOAK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-soak}
+(
+  source "$ROOT/scripts/lib/steps.sh"
+  install_missing python3:python3-venv javac:default-jdk-headless mvn:maven ip:iproute2 nft:nftables
+)
+PYTHON_CACHE=$CACHE source "$ROOT/scripts/lib/python-client.sh"
+source "$ROOT/scripts/lib/minio.sh"
+
+# The packages that confluent-kafka's Avro serializer imports, and the library for the plots.
+"$VENV/bin/pip" install --quiet --disable-pip-version-check attrs==26.1.0 authlib==1.10.0 cachetools==8.0.5 \
+  certifi==2026.10.19.post1 fastavro==1.15.0 httpx2==2.18.4 matplotlib==3.11.2
+
+digest() { cat "$@" | sha256sum | cut -c1-16; }
+SOURCES=("$STREAMS/WordCount.java" "$HERE"/java/*.java)
+JARS=$CACHE/jars-$(digest "$STREAMS/pom.xml")
+CLASSES=$JARS/classes-$(digest "${SOURCES[@]}")
+[ -f "$JARS/.complete" ] || mvn -q -B -f "$STREAMS/pom.xml" dependency:copy-dependencies -DoutputDirectory="$JARS"
+[ -f "$CLASSES/.complete" ] || javac -d "$CLASSES" -cp "$JARS/*" "${SOURCES[@]}"
+touch "$JARS/.complete" "$CLASSES/.complete"
+[ -n "${CHECKER:-}" ] || (cd "$ROOT" && "${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history)
+
+export CLASSPATH="$CLASSES:$JARS/*" CHECKER=${CHECKER:-$TARGET/release/check-history}
+export BROKER=${BROKER:-$TARGET/release/corelog} OUT=${OUT:-$TARGET/soak/$(date +%F-%H%M%S)} TMPDIR=${TMPDIR:-/var/tmp}
+unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+"$PYTHON" "$HERE/self_test.py"
+[ "${1:-}" != --self-test ] || exit 0
+unshare --net true || { echo "the soak needs root, to create network namespaces" >&2; exit 77; }
+exec unshare --net "$PYTHON" -u "$HERE/run.py" "$@"

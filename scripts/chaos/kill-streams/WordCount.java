@@ -1,3 +1,5 @@
+import java.io.FileReader;
+import java.io.IOException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
@@ -31,15 +33,15 @@ import org.apache.kafka.streams.processor.StateRestoreListener;
 import org.apache.kafka.streams.state.QueryableStoreTypes;
 
 /**
- * A Kafka Streams word count with exactly_once_v2 for kill-streams.sh and mirror.sh: generator, application, checker.
+ * A Kafka Streams word count with exactly_once_v2 for the chaos scripts: generator, application, checker.
  *
  * <p>Caching is off, so each input word produces one output record with its running count. A word's committed output
  * must be 1, 2, 3 and so on, up to its number of occurrences.
  */
 public final class WordCount {
     private static final String APPLICATION = "word-count";
-    private static final String LINES = "lines";
-    private static final String COUNTS = "counts";
+    static final String LINES = "lines";
+    static final String COUNTS = "counts";
     private static final String STORE = "KSTREAM-AGGREGATE-STATE-STORE-0000000003";
     private static final String CHANGELOG = APPLICATION + "-" + STORE + "-changelog";
     private static final int PARTITIONS = 4;
@@ -48,6 +50,8 @@ public final class WordCount {
     private static final boolean HAS_STREAMS_GROUP = "streams".equals(System.getenv("PROTOCOL"));
     /** The offsets of the input without a line. The promotion of a mirror appends one marker to each partition. */
     private static final int INPUT_MARKERS = Integer.getInteger("input.markers", 0);
+    /** A properties file that overrides the application's settings, or null. */
+    private static final String OVERRIDES = System.getProperty("application.config");
 
     private WordCount() {}
 
@@ -65,7 +69,7 @@ public final class WordCount {
     }
 
     /** Returns an input line: one word, or two in every fourth line. */
-    private static String line(int number) {
+    static String line(int number) {
         String first = word(number * 2654435761L);
         return number % 4 == 0 ? first + " " + word(number * 40503L + 7) : first;
     }
@@ -110,7 +114,7 @@ public final class WordCount {
         }
     }
 
-    private static KafkaStreams application(String bootstrap, String stateDir) {
+    private static KafkaStreams application(String bootstrap, String stateDir) throws IOException {
         Properties settings = new Properties();
         settings.put("application.id", APPLICATION);
         settings.put("bootstrap.servers", bootstrap);
@@ -129,6 +133,11 @@ public final class WordCount {
             settings.put("group.instance.id", "one");
             settings.put("session.timeout.ms", 10_000);
         }
+        if (OVERRIDES != null) {
+            try (var file = new FileReader(OVERRIDES)) {
+                settings.load(file);
+            }
+        }
         StreamsBuilder builder = new StreamsBuilder();
         var strings = Serdes.String();
         KStream<String, String> lines = builder.stream(LINES);
@@ -143,7 +152,7 @@ public final class WordCount {
     }
 
     /** Prints each state, each restore from the changelog, and every second the numbers of tasks. */
-    private static void run(String bootstrap, String stateDir) throws InterruptedException {
+    private static void run(String bootstrap, String stateDir) throws IOException, InterruptedException {
         KafkaStreams streams = application(bootstrap, stateDir);
         streams.setStateListener((now, before) -> {
             System.out.println(now);

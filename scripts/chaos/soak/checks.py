@@ -1,0 +1,133 @@
+"""The results of a run, and the rules that judge them."""
+
+import statistics
+from typing import NamedTuple
+
+from cluster import MEMORY_MIB
+from load import FEATURES
+from network import MIRROR, NODES
+
+# Longer than a fault together with the request and session timeouts of the clients.
+MAX_STALL_S = 180
+MAX_DISK_GB = 10
+MAX_RSS_MIB = 1.1 * MEMORY_MIB + 32
+# In a shorter run, the caches and the logs still grow after the first quarter.
+MIN_TREND_S = 3600
+MIN_TREND_SAMPLES = 20
+FAULT_KINDS = ("kill", "pause", "network partition", "rolling restart", "rebalance", "other kill")
+AUDITS = ("descriptors released", "mirror verify", "remote verify", "log verify", "no panic")
+
+
+class Verdict(NamedTuple):
+    name: str
+    # None if the run was too short for this check.
+    passed: bool | None
+    details: str
+
+    @property
+    def result(self):
+        return {True: "pass", False: "FAIL", None: "not judged"}[self.passed]
+
+
+class Progress:
+    """The counts of one feature. Each must grow by itself, so that busy partitions cannot hide a stuck one."""
+
+    def __init__(self, first_due_s=0):
+        self.counts = []
+        self.grown_s = [first_due_s]
+        self.longest_stall_s = 0
+
+    def update(self, now_s, counts):
+        if not self.counts:
+            self.counts = [0] * len(counts)
+            self.grown_s = self.grown_s * len(counts)
+        for index, count in enumerate(counts):
+            if count > self.counts[index]:
+                self.longest_stall_s = max(self.longest_stall_s, now_s - self.grown_s[index])
+                self.counts[index] = count
+                self.grown_s[index] = now_s
+
+    def stall_s(self, now_s):
+        """Returns the longest time for which a count has not grown."""
+        return max(self.longest_stall_s, now_s - min(self.grown_s))
+
+
+class Results:
+    def __init__(self, options):
+        self.options = options
+        self.build = "unknown"
+        self.seconds = 0
+        self.cpus = 0
+        self.samples = []
+        self.faults = []
+        self.failures = []
+        self.progress = {name: Progress(options.retention_s if "retention" in name else 0) for name in FEATURES}
+        # The problem that each of the AUDITS has found, or an empty string.
+        self.audits = dict.fromkeys(AUDITS, "not run")
+
+    def of_nodes(self, metric):
+        return [row.get(f"{metric}_{node}", 0) for row in self.samples for node in (*NODES, MIRROR)] or [0]
+
+
+def trend(results, name, column, factor, slack):
+    """Compares the medians of the calm samples in the second and the last quarter. The first quarter is the warm-up."""
+    seconds = results.options.seconds
+    calm = [row for row in results.samples if row["calm"] and column in row]
+    early, late = ([row[column] for row in calm if row["seconds"] * 4 // seconds == quarter] for quarter in (1, 3))
+    is_judged = seconds >= MIN_TREND_S
+    if min(len(early), len(late)) < (MIN_TREND_SAMPLES if is_judged else 1):
+        return Verdict(f"trend: {name}", False if is_judged else None, "too few calm samples")
+    before, after = map(statistics.median, (early, late))
+    limit = before * factor + slack
+    details = f"{before:.1f}, then {after:.1f}; limit {limit:.1f}"
+    return Verdict(f"trend: {name}", after <= limit if is_judged else None, details)
+
+
+def trends(results):
+    long_lived = results.options.long_lived
+    # The resident size of any other node depends on how far its cache has filled since its last start.
+    yield trend(results, f"resident MiB of node {long_lived}", f"rss_mib_{long_lived}", 1.05, 4)
+    yield trend(results, f"open deleted files of node {long_lived}", f"deleted_files_{long_lived}", 1, 1)
+    for node in (*NODES, MIRROR):
+        yield trend(results, f"MiB of state of node {node}", f"state_mib_{node}", 1.1, 4)
+        yield trend(results, f"descriptors of node {node}", f"descriptors_{node}", 1.05, 16)
+    yield trend(results, "p50 produce latency in ms", "p50_ms", 1.5, 0)
+    yield trend(results, "p99 produce latency in ms", "p99_ms", 1.5, 0)
+    yield trend(results, "CPU time, relative to the calibration", "relative_cpu", 1.25, 0)
+
+
+def limits(results):
+    peak = max(results.of_nodes("peak_mib"))
+    yield Verdict("peak memory", peak <= MAX_RSS_MIB, f"{peak:.0f} MiB; limit {MAX_RSS_MIB:.0f}")
+    disk = max((row["disk_gb"] for row in results.samples), default=0)
+    max_disk = MAX_DISK_GB * max(1, results.options.load)
+    yield Verdict("disk use", disk <= max_disk, f"{disk:.1f} GB; limit {max_disk:.0f}")
+    at_risk = max(results.of_nodes("not_durable"))
+    yield Verdict("durability", at_risk == 0, f"{at_risk:.0f} records acknowledged before their flush")
+    damaged = max(results.of_nodes("damaged"))
+    yield Verdict("storage", damaged == 0, f"{damaged:.0f} corrupt ranges or uncleanable partitions")
+
+
+def coverage(results):
+    for name, progress in results.progress.items():
+        stall_s = progress.stall_s(results.seconds)
+        details = f"{sum(progress.counts):,} {FEATURES[name]}; longest stall {stall_s:.0f} s"
+        yield Verdict(f"progress: {name}", min(progress.counts, default=0) > 0 and stall_s <= MAX_STALL_S, details)
+    downloaded = sum(results.of_nodes("downloaded_mib"))
+    # A record has 2 KiB on average. Compression, and the counts that are lost with a killed node, take less than half.
+    expected = sum(results.progress["tiering"].counts) / 1024
+    yield Verdict("reads from the store", downloaded > expected, f"{downloaded:.0f} MiB; minimum {expected:.0f}")
+    counts = {kind: sum(it.kind == kind for it in results.faults) for kind in FAULT_KINDS}
+    passed = all(counts.values()) if results.options.seconds >= MIN_TREND_S else None
+    yield Verdict("faults", passed, ", ".join(f"{kind}: {count}" for kind, count in counts.items()))
+
+
+def verdicts(results):
+    success = "no record lost, repeated or reordered; no unexpected exit; healthy after every fault"
+    run = Verdict("clients and nodes", not results.failures, "; ".join(results.failures) or success)
+    audits = [Verdict(name, not problem, problem or "no problem") for name, problem in results.audits.items()]
+    return [run, *audits, *coverage(results), *limits(results), *trends(results)]
+
+
+def tally(found):
+    return f"{sum(it.passed is True for it in found)} passed, {sum(it.passed is False for it in found)} failed"

@@ -1,0 +1,159 @@
+"""Shows that each check accepts a correct run, and fails on a planted fault."""
+
+import os
+import subprocess
+import tempfile
+import unittest
+from unittest.mock import Mock
+
+import checks
+from brokers import Failure
+from clients import common, compaction, schemas, transactions
+from cluster import Process
+from faults import Fault
+from load import JAVA
+from monitor import deleted_files
+from network import MIRROR, NODES
+from run import Options, unreleased
+
+HISTORY = """topic 1
+begin 1 0
+within 1 10 1 0
+within 1 12 1 0
+placed 10 0
+placed 12 1
+ending 1 commit
+ended 1 commit
+sweep
+shown 1 0 0 10 1 12
+swept 1
+"""
+
+
+class Clients(unittest.TestCase):
+    def check(self, check, correct, *faults):
+        check(correct)
+        for fault in faults:
+            with self.subTest(fault), self.assertRaises(common.Violation):
+                check(fault)
+
+    def test_sequence(self):
+        sequence = common.Sequence("events", 1, 100)
+
+        def read(records):
+            positions = [0]
+            for offset, number in records:
+                sequence.verify(positions, 0, offset, sequence.encode(0, number))
+
+        self.check(read, [(0, 0), (1, 1)], [(1, 1)], [(0, 0), (0, 0)], [(0, 0), (1, 0)], [(0, 1), (1, 0)])
+        value = sequence.encode(0, 1)
+        self.check(lambda it: sequence.verify([1], 0, 1, it), value, value[:-1] + b"!", None)
+        message = Mock(offset=lambda: 5, latency=lambda: 0)
+        self.check(lambda it: sequence.acknowledged(*it, message), (5, None), (4, None), (5, "an error"))
+
+    def test_compaction(self):
+        table = compaction.Table()
+        table.expected = {"a": 1}
+        old, latest, deleted = ((offset, key, table.encode(0, offset)) for offset, key in enumerate("aab"))
+        faults = [], [old], [latest, latest], [latest, old], [latest, deleted], [(1, "a", b"changed")]
+        self.check(table.compare, [old, latest, deleted, (3, "b", None)], *faults)
+
+    def test_transactions(self):
+        lost, repeated, torn = (HISTORY.replace("10 1 12", it) for it in ("10", "10 1 12 2 12", "10\nhidden 1 0 1 12"))
+        self.check(transactions.check_history, HISTORY, lost, repeated, torn, HISTORY.replace("commit", "abort"))
+        records = [(0, 2), (1, 1), (2, 4)]
+        self.check(lambda it: transactions.verify_reads(it, records), records, records[1:], records * 2)
+        self.check(lambda it: transactions.verify_reads(it, it), records, [(0, 4), (1, 2)])
+
+    def test_schemas(self):
+        self.check(lambda it: schemas.verify_versions(*it), ([7, 8], [1, 2]), ([7, 7], [1, 2]), ([7, 8], [1]))
+
+    def test_rejection(self):
+        def write(error):
+            common.rejection(Mock(produce=lambda *_, on_delivery: on_delivery(error, None)), "events")
+
+        self.check(write, Mock(), None)
+
+    def test_java_clients(self):
+        subprocess.run([*JAVA, "SelfTest"], check=True)
+
+
+def clean_results():
+    """Returns two steady hours, in which node 1 is long-lived."""
+    results = checks.Results(Options(seconds=7200, seed=0, load=1, gap_s=40))
+    results.seconds = 7200
+    results.audits = dict.fromkeys(checks.AUDITS, "")
+    results.faults = [Fault(kind, "", 0, 1) for kind in checks.FAULT_KINDS]
+    of_node = {"rss_mib": 200, "peak_mib": 220, "state_mib": 20, "descriptors": 300, "downloaded_mib": 1}
+    row = {f"{name}_{node}": value for name, value in of_node.items() for node in (*NODES, MIRROR)}
+    row |= {"calm": 1, "p50_ms": 10, "p99_ms": 20, "relative_cpu": 20, "disk_gb": 3, "deleted_files_1": 0}
+    for seconds in range(60, 7200, 60):
+        results.samples.append(row | {"seconds": seconds})
+        for progress in results.progress.values():
+            progress.update(seconds, [seconds, seconds])
+    return results
+
+
+class Rules(unittest.TestCase):
+    def expect(self, results, *names):
+        self.assertEqual([it.name for it in checks.verdicts(results) if not it.passed], list(names))
+
+    def test_clean_run(self):
+        self.expect(clean_results())
+
+    def test_steady_growth(self):
+        for column, per_hour, name in [
+            ("rss_mib_1", 20, "trend: resident MiB of node 1"),
+            ("deleted_files_1", 2, "trend: open deleted files of node 1"),
+            ("state_mib_2", 8, "trend: MiB of state of node 2"),
+            ("descriptors_3", 40, "trend: descriptors of node 3"),
+            ("p50_ms", 10, "trend: p50 produce latency in ms"),
+            ("p99_ms", 20, "trend: p99 produce latency in ms"),
+            ("relative_cpu", 8, "trend: CPU time, relative to the calibration"),
+            ("peak_mib_2", 50, "peak memory"),
+            ("disk_gb", 4, "disk use"),
+            ("not_durable_1", 1, "durability"),
+            ("damaged_1", 1, "storage"),
+            ("downloaded_mib_1", -4, "reads from the store"),
+        ]:
+            results = clean_results()
+            for row in results.samples:
+                row[column] = row.get(column, 0) + per_hour * row["seconds"] / 3600
+            self.expect(results, name)
+
+    def test_no_calm_samples(self):
+        results = clean_results()
+        results.samples = [row | {"calm": 0} for row in results.samples]
+        self.assertEqual({it.passed for it in checks.trends(results)}, {False})
+
+    def test_silent_feature_and_stalled_partition(self):
+        for feature in checks.FEATURES:
+            results = clean_results()
+            results.progress[feature] = checks.Progress()
+            self.expect(results, f"progress: {feature}")
+            for seconds in range(60, 7200, 60):
+                results.progress[feature].update(seconds, [seconds, 600 if 600 < seconds < 900 else seconds])
+            self.expect(results, f"progress: {feature}")
+
+    def test_incomplete_run(self):
+        results = clean_results()
+        results.failures.append("a violation")
+        results.audits = checks.Results(results.options).audits
+        results.faults.pop()
+        self.expect(results, "clients and nodes", *checks.AUDITS, "faults")
+
+    def test_unreleased_descriptors(self):
+        self.assertFalse(unreleased(2, 0))
+        self.assertTrue(unreleased(50, 0))
+        with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile(dir=folder):
+            self.assertTrue(unreleased(2, deleted_files("self", os.path.realpath(folder))))
+
+    def test_unexpected_exit(self):
+        with tempfile.NamedTemporaryFile() as log, Process(["false"], log.name) as server:
+            server.process.wait()
+            for action in (server.check, server.crash, server.shut_down):
+                self.assertRaises(Failure, action)
+
+
+if __name__ == "__main__":
+    unittest.main()

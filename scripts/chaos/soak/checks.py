@@ -85,12 +85,12 @@ def trend(results, name, column, factor, slack):
 
 def trends(results):
     long_lived = results.options.long_lived
-    # The resident size of any other node depends on how far its cache has filled since its last start.
+    # The resident size and the open segments of any other node depend on the time since its last start.
     yield trend(results, f"resident MiB of node {long_lived}", f"rss_mib_{long_lived}", 1.05, 4)
+    yield trend(results, f"descriptors of node {long_lived}", f"descriptors_{long_lived}", 1.05, 16)
     yield trend(results, f"open deleted files of node {long_lived}", f"deleted_files_{long_lived}", 1, 1)
     for node in (*NODES, MIRROR):
         yield trend(results, f"MiB of state of node {node}", f"state_mib_{node}", 1.1, 4)
-        yield trend(results, f"descriptors of node {node}", f"descriptors_{node}", 1.05, 16)
     yield trend(results, "p50 produce latency in ms", "p50_ms", 1.5, 0)
     yield trend(results, "p99 produce latency in ms", "p99_ms", 1.5, 0)
     yield trend(results, "CPU time, relative to the calibration", "relative_cpu", 1.25, 0)

@@ -106,7 +106,7 @@ class Rules(unittest.TestCase):
             ("rss_mib_1", 20, "trend: resident MiB of node 1"),
             ("deleted_files_1", 2, "trend: open deleted files of node 1"),
             ("state_mib_2", 8, "trend: MiB of state of node 2"),
-            ("descriptors_3", 40, "trend: descriptors of node 3"),
+            ("descriptors_1", 40, "trend: descriptors of node 1"),
             ("p50_ms", 10, "trend: p50 produce latency in ms"),
             ("p99_ms", 20, "trend: p99 produce latency in ms"),
             ("relative_cpu", 8, "trend: CPU time, relative to the calibration"),

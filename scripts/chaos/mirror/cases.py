@@ -244,7 +244,8 @@ def failover(lab):
     lab.say(f"no input is skipped; {len(outputs) - len(set(outputs))} of {sum(counter.counts)} are repeated")
 
     source.restart()
-    write(source, "shared", values("stranded", 10))
+    # The source could assign one of the producer ids that were forged above.
+    write(source, "shared", values("stranded", 10), enable_idempotence=False)
     wait("the stranded offsets", lambda: mirror.status()["stranded_offsets"] >= 10)
     same("the records after the source's return", len(read(target, "shared")), len(expected))
 

@@ -126,7 +126,7 @@ def send(producer, topic, records):
 
 def write(cluster, topic, values, **settings):
     """Writes values to partition 0."""
-    producer = Producer(cluster.settings(enable_idempotence=True, **settings))
+    producer = Producer(cluster.settings(**{"enable_idempotence": True, **settings}))
     write_with(producer, topic, [{"value": value, "partition": 0} for value in values])
 
 

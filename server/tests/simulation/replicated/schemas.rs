@@ -344,7 +344,9 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     assert!(cluster.world.run_until(ms(60_000), || cluster.brokers().iter().all(|broker| broker.is_ready())));
     let ledger = Rc::new(RefCell::new(Ledger::default()));
     with_nodes(&cluster, &clients, &ledger, async |nodes, _| nodes[0].set_up().await);
-    cluster.world.set_faults(Faults::swarm(seed, false));
+    let mut faults = Faults::swarm(seed, false);
+    crate::seed::add_exhaustion_faults(seed, &mut faults);
+    cluster.world.set_faults(faults);
     let io = cluster.world.io(cluster.clients, 0);
     let is_stopping = Rc::new(Cell::new(false));
     for broker in 1..=3 {

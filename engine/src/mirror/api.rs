@@ -221,6 +221,10 @@ pub struct MirrorStatus {
     pub some_stopped: Vec<(String, i32, Stop)>,
     /// The number of the source's topics that match but are not copied. [`Action::Topics`] lists them.
     pub ignored_topics: usize,
+    /// The number of the source's ACLs that are not copied because they may be a fence (M16).
+    pub fences: usize,
+    /// The topics of some of them. A prefix ends in `*`.
+    pub some_fences: Vec<String>,
     /// Clauses that say what keeps the mirror from working, with the remedy. Stopped partitions are not among them.
     pub problems: Vec<String>,
     /// A clause that says what a promotion waits for.

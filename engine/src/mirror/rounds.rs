@@ -62,6 +62,8 @@ struct Findings {
     source_ends: BTreeMap<PartitionId, (i64, Instant)>,
     /// The last known log start offsets of the partitions that copy, where they are above 0.
     local_starts: BTreeMap<PartitionId, i64>,
+    /// The number of the source's ACLs that are left out as fences, and the topics of some of them.
+    fences: (usize, Vec<String>),
     pending: Option<Rc<PendingRound>>,
     /// The local topics whose source has been deleted or recreated.
     orphans: BTreeSet<Uuid>,

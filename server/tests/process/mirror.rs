@@ -190,3 +190,22 @@ fn a_mirror_serves_the_schemas_of_its_source_and_reuses_no_id_after_a_failover()
     new.cli.ok("mirror failover standby --yes");
     assert_eq!(register(&standby, "c", &record_schema("c")), ids[1] + 10_001);
 }
+
+#[test]
+fn every_plan_names_the_denials_that_are_not_copied() {
+    let flags = [WITH_ACLS, OPEN_BY_DEFAULT].concat().join(" ");
+    let old = Site::start("mirror-denials-old", &flags);
+    let new = Site::start("mirror-denials-new", &flags);
+    let deny = "acl set --deny --user * --operation write --topic frozen";
+    old.cli.ok("topic create orders");
+    old.cli.ok(deny);
+    new.write_source("m", old.broker.address, "");
+    new.cli.ok("mirror create m --topics orders --acls");
+    new.cli.ok("mirror sync m");
+    let warning = "denies Write to User:* on these topics: frozen";
+    for words in ["mirror status m", "mirror promote m --dry-run", "mirror failover m --dry-run"] {
+        assert_has(&new.cli.ok(words), &[warning]);
+    }
+    new.cli.ok(deny);
+    await_some("the warning to end", || (!new.cli.ok("mirror status m").contains(warning)).then_some(()));
+}

@@ -20,6 +20,7 @@ use crate::protocol::messages::describe_acls::DescribeAclsRequest;
 const ANY: i8 = 1;
 const ANY_USER: &str = "User:*";
 const MAX_ACLS_PER_REQUEST: usize = 500;
+const MAX_LISTED_FENCES: usize = 10;
 /// The memory of an ACL in a set, besides its strings, in bytes.
 const ACL_BYTES: usize = 200;
 
@@ -105,6 +106,11 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
     check_direction(mirroring, brokers).await?;
     let source = SourceAcls::read(mirroring, brokers, true).await?;
     let image = mirroring.image();
+    let fences = || source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl));
+    let topics = fences().take(MAX_LISTED_FENCES).map(|AclBinding { resource, .. }| {
+        format!("{:.249}{}", resource.name, if resource.pattern == PatternType::Prefixed { "*" } else { "" })
+    });
+    runner.findings.borrow_mut().fences = (fences().count(), topics.collect());
     let yield_budget = YieldBudget::new(mirroring.io());
     for (adds, permission) in
         [(true, Permission::Deny), (false, Permission::Allow), (true, Permission::Allow), (false, Permission::Deny)]

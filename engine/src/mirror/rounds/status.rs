@@ -188,6 +188,7 @@ impl Reporter {
             status.groups_in_use = completed.groups_in_use;
             status.some_groups_in_use = completed.some_groups_in_use;
         }
+        (status.fences, status.some_fences) = findings.fences.clone();
         status.problems.clone_from(&findings.problems);
         status.promotion_wait = (status.partitions.promoting > 0)
             .then(|| findings.promotion_wait.clone().unwrap_or_else(|| "the next round".to_owned()));

@@ -179,6 +179,11 @@ impl TopicCopier {
             yield_budget.spend(1 + source.as_ref().map_or(0, |it| it.leaders.len() / 16)).await;
             let own = own_topic(&image, &runner.name, name);
             match (own, source) {
+                (Some((id, mirrored)), Ok(_)) if mirrored.phase.is_sealed() && super::has_lost_source(&image, id) => {
+                    let reason = "the source has created the topic again, and its new records are not copied; save \
+                                  them with a consumer, and then delete the topic there or remove it from --topics";
+                    failures.entry(reason.to_owned()).or_default().push(name);
+                }
                 (Some((_, mirrored)), _) if mirrored.phase.is_sealed() => {}
                 (None, _) if image.topic(name).is_some() => drop(ignored.insert(name.clone(), taken.clone())),
                 (None, _) if mirror.is_final => drop(ignored.insert(name.clone(), late.clone())),

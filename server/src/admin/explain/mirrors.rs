@@ -77,7 +77,7 @@ fn stopped<'s>(mirror: &str, stops: impl Iterator<Item = (TopicPartition, &'s St
             .detail(format!("{}.", capitalized(&stop.detail)))
             .detail("The partition stays readable, and rejects producers. It may have the last copy of its records.")
             .step(
-                format!("keep the records and make {topic} writable, which ends the copying of the whole topic"),
+                format!("keep the records and make {topic} writable, which leaves all its other records on the source"),
                 Command::FailOver(mirror.to_owned(), topic.clone()),
             )
             .step(

@@ -241,7 +241,19 @@ fn notes(status: &MirrorStatus) -> Vec<String> {
         ));
     }
     notes.extend(describe_groups_in_use(status));
+    notes.extend(describe_fences(status).filter(|_| !status.is_finished));
     notes
+}
+
+/// Warns of the ACLs that the mirror cannot tell from a fence.
+pub(super) fn describe_fences(status: &MirrorStatus) -> Option<String> {
+    (status.fences > 0 && status.settings.copies_acls).then(|| {
+        format!(
+            "Warning: the source denies Write to User:* on these topics: {}. The mirror takes such an ACL for a fence, \
+             and does not copy it. To keep one, run `corelog acl set --deny --user '*' --operation write --topic TOPIC`.",
+            some_of(&status.some_fences, status.fences)
+        )
+    })
 }
 
 pub(super) fn describe_settings(settings: &MirrorSettings) -> String {

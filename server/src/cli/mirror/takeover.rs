@@ -216,6 +216,7 @@ fn render_promotion_plan(report: &Report, args: &PromoteArgs) -> String {
         let skipped = count(status.skipped_offsets, "offset");
         parts.push(format!("Warning: the source has deleted {skipped} before they were copied."));
     }
+    parts.extend(status::describe_fences(status));
     parts.extend(obstacles(status));
     parts.extend(status::describe_ignored(status).filter(|_| args.selection.topics.is_none()));
     parts.join("\n\n") + "\n"
@@ -295,6 +296,7 @@ fn render_failover_plan(report: &Report) -> String {
             _ => format!("The copied group offsets are {} old.", status::age(status.offsets_age_ms)),
         });
     }
+    facts.extend(status::describe_fences(status));
     parts.extend([facts.join("\n"), FAILOVER_WARNINGS.to_owned()]);
     parts.join("\n\n") + "\n"
 }

@@ -94,6 +94,13 @@ fn the_schemas_of_common_generators_are_accepted() {
 }
 
 #[test]
+fn a_hyphen_next_to_a_class_is_no_range() {
+    let schema = parse(r#"{"patternProperties":{"^[_-\\d]$":{"pattern":"^[\\w-\\.]+@[a-c]-\\d$"}}}"#);
+    assert!(schema.encode(r#"{"-":"a-b.c@b-1"}"#, None).is_ok());
+    assert!(schema.encode(r#"{"-":"a,b@b-1"}"#, None).is_err());
+}
+
+#[test]
 fn a_ref_is_never_loaded() {
     let file = format!("file://{}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
     for target in [&file, "http://127.0.0.1:1/a.json", "a.json", "#/definitions/missing", "#missing"] {

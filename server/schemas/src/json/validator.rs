@@ -11,6 +11,29 @@ fn compile(schema: &Value) -> Result<Validator, ValidationError<'static>> {
     jsonschema::options().with_draft(Draft::Draft202012).offline().build(schema)
 }
 
+/// Escapes each hyphen next to a class such as `\w` inside brackets. Java and JavaScript take it for the character
+/// itself (ECMA-262, B.1.2), but the library refuses it as a range.
+fn escape_hyphens(pattern: &str) -> String {
+    let starts_with_class = |text: &str| matches!(text.as_bytes(), [b'\\', letter, ..] if b"wWdDsS".contains(letter));
+    let mut escaped = String::new();
+    let mut is_in_brackets = false;
+    let mut follows_class = false;
+    let mut characters = pattern.char_indices();
+    while let Some((at, character)) = characters.next() {
+        if character == '-' && is_in_brackets && (follows_class || starts_with_class(&pattern[at + 1..])) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+        follows_class = starts_with_class(&pattern[at..]);
+        match character {
+            '\\' => escaped.extend(characters.next().map(|(_, next)| next)),
+            '[' | ']' => is_in_brackets = character == '[',
+            _ => {}
+        }
+    }
+    escaped
+}
+
 /// A regular expression in the dialect of JSON Schema.
 #[derive(Debug)]
 pub(super) struct Pattern(Validator);
@@ -18,7 +41,7 @@ pub(super) struct Pattern(Validator);
 impl Pattern {
     /// Returns `None` if `text` is not a supported regular expression.
     pub(super) fn new(text: &str) -> Option<Self> {
-        compile(&json!({ "pattern": text })).ok().map(Self)
+        compile(&json!({ "pattern": escape_hyphens(text) })).ok().map(Self)
     }
 
     /// Whether a part of `text` matches. `None` if the match was given up after too much backtracking.
@@ -90,7 +113,7 @@ fn definition(graph: &Graph, id: NodeId) -> serde_json::Result<Value> {
                 set(&name, limit.to_string().parse()?);
             }
         }
-        Keyword::Pattern(text) => set("pattern", text.as_str().into()),
+        Keyword::Pattern(text) => set("pattern", escape_hyphens(text).into()),
         Keyword::Items { prefix } => {
             set_children(&["items"], &children[*prefix..]);
             if *prefix > 0 {
@@ -102,7 +125,8 @@ fn definition(graph: &Graph, id: NodeId) -> serde_json::Result<Value> {
             set_children(&["additionalProperties"], &children[names.len() + patterns.len()..]);
             set("properties", Value::Object(object(names, &children)));
             if !patterns.is_empty() {
-                set("patternProperties", Value::Object(object(patterns, &children[names.len()..])));
+                let patterns = Vec::from_iter(patterns.iter().map(|pattern| escape_hyphens(pattern)));
+                set("patternProperties", Value::Object(object(&patterns, &children[names.len()..])));
             }
         }
         Keyword::Required(name) => set("required", json!([name])),

@@ -181,7 +181,7 @@ impl TopicCopier {
             match (own, source) {
                 (Some((id, mirrored)), Ok(_)) if mirrored.phase.is_sealed() && super::has_lost_source(&image, id) => {
                     let reason = "the source has created the topic again, and its new records are not copied; save \
-                                  them with a consumer, and then delete the topic there or remove it from --topics";
+                                  them with a consumer, and then delete the topic there";
                     failures.entry(reason.to_owned()).or_default().push(name);
                 }
                 (Some((_, mirrored)), _) if mirrored.phase.is_sealed() => {}

@@ -189,7 +189,7 @@ pub(crate) fn recreate_the_source_topic() {
     pair.world.run_for(ms(10_000));
     assert_eq!(pair.mirror.read(TOPIC).offsets, 10..10, "two histories are spliced");
     assert_eq!(pair.mirror.wait_for_stop(), StopReason::TopicRecreated);
-    pair.mirror.fail_over();
+    pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
     pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("new records")));
 }
 

@@ -36,6 +36,8 @@ const THRESHOLD_PERCENT: u64 = 90;
 const ARCHIVE_SEGMENT_BYTES: u64 = 128 << 10;
 const BLOCK_BYTES: u64 = 4_096;
 const JOURNAL_BYTES: u64 = 1 << 20;
+/// A shard's startup reserve has space for a copy of the journal, a checkpoint and 1 MiB.
+const RESERVE_BYTES: u64 = JOURNAL_BYTES + CHECKPOINT_RESERVE_BYTES + (1 << 20);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often per sample the checker looks for disks that the nemesis has filled.
 const TICKS_PER_SAMPLE: u32 = 100;
@@ -46,12 +48,10 @@ const GRACE_MS: i64 = 3_000;
 pub(super) fn configure(broker: &Broker, shards: usize, has_journal_dir: bool) {
     broker.set_disk_options(DELETION_STEP_BYTES, if has_journal_dir { u64::MAX } else { 0 });
     let options = BrokerOptions { journal_bytes: JOURNAL_BYTES, memory_bytes: MEMORY_BYTES, ..broker.options() };
-    // The startup reserve has space for a copy of the journal, a checkpoint and 1 MiB.
-    let reserve_bytes = JOURNAL_BYTES + CHECKPOINT_RESERVE_BYTES + (1 << 20);
     // A data directory without a journal has a reserve of its own.
     let metadata_reserve_bytes = if has_journal_dir { CHECKPOINT_RESERVE_BYTES + (3 << 20) } else { 0 };
     let low_water =
-        shards as u64 * (JOURNAL_BYTES + reserve_bytes) + metadata_reserve_bytes + METADATA_BYTES + RECORD_BYTES;
+        shards as u64 * (JOURNAL_BYTES + RESERVE_BYTES) + metadata_reserve_bytes + METADATA_BYTES + RECORD_BYTES;
     broker.max_disk.set(Some(MaxDisk::Bytes(low_water / THRESHOLD_PERCENT * 100)));
     broker.set_options(options);
 }
@@ -131,7 +131,10 @@ fn sample(
     let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
     let threshold = broker.max_disk.get().expect("the broker has a limit").bytes_on(0) / 100 * THRESHOLD_PERCENT;
     let journal_bytes = broker.shards() as u64 * JOURNAL_BYTES;
-    let mut used_bytes = file_bytes + journal_bytes;
+    // A reserve counts at its full size, even if a shortage has prevented its creation.
+    let missing_reserve =
+        |shard: usize| RESERVE_BYTES.saturating_sub(directories.get(&shard.to_string()).map_or(0, |it| it.bytes));
+    let mut used_bytes = file_bytes + journal_bytes + (0..broker.shards()).map(missing_reserve).sum::<u64>();
     let undrained = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get() as u64).sum();
     let mut undrained_internal_bytes: u64 = undrained;
     let mut deletable = Vec::new();

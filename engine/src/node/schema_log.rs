@@ -12,6 +12,7 @@ use super::Core;
 use crate::controller::placement::internal_replication_factor;
 use crate::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
 use crate::coordinator::CoordinatorKind;
+use crate::io::store::StoreErrorKind;
 use crate::metadata::MetadataImage;
 use crate::metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
 use crate::metadata::image::Topic;
@@ -20,6 +21,7 @@ use crate::metadata::partitions::NO_EPOCH;
 use crate::protocol::{ApiError, ErrorCode};
 use crate::record::{BatchBuilder, Scratch, batches};
 use crate::remote::backup::Position;
+use crate::remote::client::StoreClient;
 use crate::shard::message::{ListOffset, LogEnd, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
 
 /// The topic that stores the schemas.
@@ -34,6 +36,8 @@ pub const CONFLICT: ErrorCode = ErrorCode::InvalidUpdateVersion;
 /// How long a broker waits for metadata that the controller has committed.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the creation of the topic waits for the remote store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The body of a CorelogSchemas request. The body of every response is a [`LogReply`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +128,8 @@ pub struct Page {
     pub writer: Writer,
     /// The events that may have removed committed records.
     pub losses: Losses,
+    /// A number that rises with every restore and every new mirror of the cluster. It starts at 0.
+    pub generation: i64,
     /// When a mirror last began to copy the topic, in milliseconds since the Unix epoch, or 0.
     pub mirrored_since_ms: i64,
     /// The topic's `delete.retention.ms`.
@@ -267,6 +273,7 @@ pub(super) async fn read(core: &Core, position: ReadPosition) -> Result<(LogRepl
         first_offset,
         writer: writer_of(&image, topic),
         losses: Losses { cluster: image.instance_id.clone(), unclean_epoch: state.unclean_epoch, failover_ms },
+        generation: Position::of(&image).restores,
         mirrored_since_ms: mirrored.map_or(0, |it| it.since_ms),
         delete_retention_ms: config.delete_retention_ms,
     };
@@ -338,7 +345,28 @@ fn required_configs() -> [(String, Option<String>); 7] {
     .map(|(name, value)| (name.to_owned(), Some(value)))
 }
 
+/// Fails if the remote store belongs to another cluster, whose restore would bring other schemas for the same ids.
+async fn check_no_restore_is_due(core: &Core) -> Result<(), ApiError> {
+    let image = core.image();
+    let store = core.config().remote_store.clone();
+    if store.is_none() || image.remote.owner.is_some() {
+        return Ok(());
+    }
+    let client = StoreClient::new(core.io(), store, Default::default(), core.memory_budget(), core.shards(), |_| {});
+    let timeout = async {
+        core.io().sleep(STORE_TIMEOUT).await;
+        Ok(())
+    };
+    match futures_lite::future::or(client.check_owner(&image.instance_id, None), timeout).await {
+        Err(error) if error.kind == StoreErrorKind::WrongStore => {
+            Err(ApiError::new(ErrorCode::PolicyViolation, error.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
 async fn create(core: &Core) -> Result<(), ApiError> {
+    check_no_restore_is_due(core).await?;
     let replicas = internal_replication_factor(&core.image(), &core.config().settings, CoordinatorKind::Group);
     let topic = NewTopic {
         name: TOPIC.to_owned(),

@@ -199,7 +199,7 @@ impl Session<'_> {
         if let Some(id) = candidate.find_id()? {
             return self.add(state, subject, number, id, &state.schemas[&id]);
         }
-        let id = view.page.as_ref().map_or(1, |page| state.next_id(&page.losses));
+        let id = view.page.as_ref().map_or(1, |page| state.next_id(page));
         let id = i32::try_from(id).or(Err(Error::not_permitted("The registry has assigned the highest id.")))?;
         assert!(!state.schemas.contains_key(&id), "a new id must not name a schema");
         self.add(state, subject, number, id, &candidate.canonical()?)

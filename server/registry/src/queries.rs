@@ -159,7 +159,7 @@ impl Session<'_> {
                 "subjects": state.subjects.size(),
                 "schemas": state.schemas.size(),
                 "skipped_records": state.skipped_records,
-                "next_id": view.page.as_ref().map_or(1, |page| state.next_id(&page.losses)),
+                "next_id": view.page.as_ref().map_or(1, |page| state.next_id(page)),
                 "memory_bytes": state.bytes.max(state.record_bytes),
                 "max_memory_bytes": self.max_state_bytes,
             }),

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use engine::node::schema_log::{Losses, RESTORE_KEY, RestoreMarker};
+use engine::node::schema_log::{Page, RESTORE_KEY, RestoreMarker};
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 
 use crate::records::{COUNTER_KEY, Counter, Fields, Key, Record, Setting, Version};
@@ -276,7 +276,11 @@ impl State {
     /// that were written after the first, including the counter. Elections and restores therefore skip one block for
     /// each step of their number, so that the second event passes the ids of the first. A mirror makes these numbers
     /// jump, so the count of blocks wraps around.
-    pub(crate) fn next_id(&self, now: &Losses) -> i64 {
+    ///
+    /// A cluster can also have restored or mirrored records without the topic that had their schemas. Its first id
+    /// therefore skips blocks too.
+    pub(crate) fn next_id(&self, page: &Page) -> i64 {
+        let now = &page.losses;
         let counter = self.counter.as_ref().filter(|_| !planted!(RegistryForgetsNextId));
         let next = counter.map_or(0, |it| it.next_id).max(i64::from(self.max_id) + 1);
         let blocks = |steps: i64| if steps > 0 { 1 + (steps - 1) % MAX_SKIPPED_BLOCKS } else { 0 };
@@ -284,6 +288,7 @@ impl State {
         let unclean_epoch = then.filter(|it| it.cluster == now.cluster).map_or(-1, |it| it.unclean_epoch);
         let elections = blocks(i64::from(now.unclean_epoch) - i64::from(unclean_epoch));
         let restores = blocks(self.restores.saturating_sub(counter.map_or(0, |it| it.restores)).saturating_abs());
+        let restores = if next == 1 && restores == 0 { blocks(page.generation) } else { restores };
         let has_failed_over = now.failover_ms != 0 && then.is_none_or(|it| it.failover_ms != now.failover_ms);
         next.saturating_add((elections + restores + i64::from(has_failed_over)) * SKIPPED_IDS)
     }

@@ -45,6 +45,7 @@ impl Brokers for Node {
                     first_offset: position.offset,
                     writer: Writer::Corelog,
                     losses: self.losses.borrow().clone(),
+                    generation: 0,
                     mirrored_since_ms: 0,
                     delete_retention_ms: i64::MAX,
                 };

@@ -193,7 +193,7 @@ impl Session<'_> {
             let created = store.call(None, &LogRequest::Create, &[]).await;
             return Ok(created.and(Err(ApiError::new(CONFLICT, "The topic is being created."))));
         };
-        let next_id = view.state.next_id(&page.losses).max(plan.id.map_or(0, |id| i64::from(id) + 1));
+        let next_id = view.state.next_id(page).max(plan.id.map_or(0, |id| i64::from(id) + 1));
         let counter = Counter { next_id, losses: page.losses.clone(), restores: view.state.restores };
         plan.records
             .push((COUNTER_KEY.to_vec(), Some(serde_json::to_vec(&counter).expect("a counter can be serialized"))));

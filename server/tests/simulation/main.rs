@@ -337,6 +337,18 @@ mod cluster_seeds {
         assert_eq!(run_seeds(REPAIRS, 35..36, 1).failures(), Vec::<String>::new());
     }
 
+    /// Regression test: the last backup was older than the topic `_schemas`, and the restored cluster began with id 1.
+    #[test]
+    fn restore_without_schemas_reuses_no_id() {
+        assert_eq!(run_seeds(COMBINED, 130..131, 1).failures(), Vec::<String>::new());
+    }
+
+    /// Regression test: the checker did not count a startup reserve that could not be created.
+    #[test]
+    fn missing_startup_reserve_counts_against_max_disk() {
+        assert_eq!(run_seeds(COMBINED, 109..110, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: a read kept returning the error of an outage although its load had succeeded since.
     #[test]
     fn remote_read_failure_is_forgotten_after_a_successful_load() {

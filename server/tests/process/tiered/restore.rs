@@ -203,3 +203,18 @@ fn taking_the_schemas_over_from_a_failed_restore_reuses_no_id() {
     http.post("/registry/corelog/take-over?force=true", serde_json::json!({})).expect(200);
     assert_eq!(register(&http, "new", &record_schema("New")), 10_001);
 }
+
+#[test]
+fn no_id_is_reused_before_a_restore_or_after_one_without_schemas() {
+    use crate::schema_registry::{record_schema, register, registry_of};
+    let (mut tiered, _) = Tiered::without_topic(214, &[]);
+    tiered.fill("kept", "");
+    tiered.await_backup("kept");
+    let restore = tiered.lose(&[]);
+    let http = registry_of(&tiered.cluster.log(0));
+    let refused = http.post("/registry/subjects/early/versions", serde_json::json!({ "schema": "\"int\"" })).json();
+    assert!(refused["message"].as_str().is_some_and(|it| it.contains("corelog remote restore")), "{refused}");
+    tiered.cluster.cli(0).ok(&restore);
+    // The old cluster may have assigned its first ids after its last backup.
+    assert_eq!(register(&http, "new", &record_schema("New")), 10_001);
+}

@@ -78,7 +78,7 @@ pub(super) async fn fill_archive(workload: &Rc<Workload>, router: &mut Router) {
 pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
     // For each replica that a move has brought to a broker, whether the broker has ever had space for it.
     let mut arrivals = vec![BTreeMap::new(); workload.layout.brokers];
-    // For each broker, the first segments of the archive in the last sample.
+    // For each broker, the first segments of the archive since its start.
     let mut starts = vec![BTreeMap::new(); workload.layout.brokers];
     // For each broker with a full disk, the offset of the image that was last sampled. A broker that has just started
     // learns of its replicas after its disk has filled.
@@ -86,7 +86,10 @@ pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
     for tick in (0..TICKS_PER_SAMPLE).cycle() {
         io.sleep(SAMPLE_INTERVAL / TICKS_PER_SAMPLE).await;
         for (index, broker) in workload.cluster().brokers().iter().enumerate() {
-            let Some(image) = broker.image() else { continue };
+            let Some(image) = broker.image() else {
+                starts[index].clear();
+                continue;
+            };
             let offset = broker.has_full_disk.get().then_some(image.offset);
             let has_changed = std::mem::replace(&mut full_disk_offsets[index], offset) != offset;
             if tick == 0 || has_changed {
@@ -94,6 +97,15 @@ pub(super) async fn watch(workload: Rc<Workload>, io: Io) {
             }
         }
     }
+}
+
+/// The base offset of a log's first segment file.
+#[derive(Clone, Copy)]
+struct FirstSegment {
+    /// The lowest in any sample since the broker's start.
+    lowest: i64,
+    /// That in the last sample.
+    last: i64,
 }
 
 /// The files in one directory.
@@ -124,7 +136,7 @@ fn sample(
     broker: &Broker,
     image: &MetadataImage,
     arrivals: &mut BTreeMap<PartitionId, bool>,
-    starts: &mut BTreeMap<PartitionId, i64>,
+    starts: &mut BTreeMap<PartitionId, FirstSegment>,
 ) {
     let mut history = workload.history.borrow_mut();
     let directories = list_directories(broker);
@@ -172,8 +184,14 @@ fn sample(
     }
     // No client reads the archive. A start counts once two samples show it, because a restart removes the segments that
     // no checkpoint lists one by one, and writes them again from the journal.
-    for (id, before) in std::mem::replace(starts, archive_starts) {
-        starts.get(&id).into_iter().for_each(|start| history.observe_start(id, before.min(*start), workload.now_ms()));
+    // A crash can also leave only the later ones of these segments, so a file must vanish while the broker runs.
+    starts.retain(|id, _| archive_starts.contains_key(id));
+    for (id, start) in archive_starts {
+        let known = starts.entry(id).or_insert(FirstSegment { lowest: start, last: start });
+        if known.last.min(start) > known.lowest {
+            history.observe_start(id, known.last.min(start), workload.now_ms());
+        }
+        *known = FirstSegment { lowest: known.lowest.min(start), last: start };
     }
     used_bytes += 2 * undrained_internal_bytes;
     if used_bytes + TOLERANCE_BYTES >= threshold || broker.has_full_disk.get() {

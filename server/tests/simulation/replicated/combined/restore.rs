@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use engine::node::remote_admin::procedure::Brokers;
+use engine::node::remote_admin::{AdoptionPlan, ManifestChoice, RemoteRequest};
 use engine::shard::message::PartitionId;
 
 use super::operator;
@@ -26,6 +28,12 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     for topic in image.topics.values().filter(|topic| !topic.name.starts_with('_')) {
         let counts = topic.partitions.iter().map(|partition| partition.replicas.len());
         workload.replica_counts.borrow_mut().entry(topic.name.clone()).or_default().extend(counts);
+        for partition in (0..topic.partitions.len() as i32).filter(|_| workload.generation > 1) {
+            let pointer = image.remote.pointer(topic.id, partition);
+            if pointer.is_frozen && pointer.end == 0 {
+                retry(&mut router, async |router| adopt_nothing(router, &topic.name, partition).await).await;
+            }
+        }
         let id = PartitionId { topic_id: topic.id, partition: 0 };
         // The backup may be older than a deletion. The dead letters of a lost cluster must not pass for new ones.
         if topic.name == QUEUE || !workload.history.borrow_mut().discover(&topic.name, id) {
@@ -34,4 +42,15 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
             retry(&mut router, async |router| restore::resume_retention(router, &topic.name).await).await;
         }
     }
+}
+
+/// Follows the restore's advice for a partition whose first round in a restored cluster has left objects but no manifest.
+/// A restore cannot tell that from a lost manifest, so it freezes the partition.
+async fn adopt_nothing(router: &mut Router, topic: &str, partition: i32) -> Result<(), ConnectionLost> {
+    router.refresh().await?;
+    let leader = Some(router.metadata.get(&(topic.to_owned(), partition)).ok_or(ConnectionLost)?.leader);
+    let request = RemoteRequest::PlanAdoption(topic.to_owned(), partition, ManifestChoice::Empty);
+    let plan: AdoptionPlan = router.call(leader, &request).await.or(Err(ConnectionLost))?;
+    let request = RemoteRequest::Adopt(topic.to_owned(), partition, ManifestChoice::Empty, plan.sequence);
+    router.call(leader, &request).await.or(Err(ConnectionLost))
 }

@@ -237,6 +237,15 @@ mod node_seeds {
         check_workload(WorkloadSpec { test: "one_node_combines_features", run_seed, ..COMBINED }, 2);
     }
 
+    /// Regression tests of the checker: a partition that a second restore freezes, and a segment that a crash removes.
+    #[test]
+    fn frozen_partition_and_undrained_segment_are_no_loss() {
+        let workload = WorkloadSpec { run_seed: replicated::combined::run_single_node, ..COMBINED };
+        for seed in [52, 79] {
+            assert_eq!(run_seeds(workload, seed..seed + 1, 1).failures(), Vec::<String>::new());
+        }
+    }
+
     #[test]
     fn tiered_node_survives_store_faults() {
         check_workload(TIERED_NODE, 6);
@@ -347,6 +356,12 @@ mod cluster_seeds {
     #[test]
     fn missing_startup_reserve_counts_against_max_disk() {
         assert_eq!(run_seeds(COMBINED, 109..110, 1).failures(), Vec::<String>::new());
+    }
+
+    /// Regression test: each fetch evicted the block that the previous one had loaded for one of its partitions.
+    #[test]
+    fn fetch_does_not_evict_its_own_remote_blocks() {
+        assert_eq!(run_seeds(COMBINED, 285..286, 1).failures(), Vec::<String>::new());
     }
 
     /// Regression test: a read kept returning the error of an outage although its load had succeeded since.

@@ -255,6 +255,11 @@ impl RemoteReader {
         let mut keys = Vec::with_capacity(positions.len());
         for (id, pointer, offset) in positions {
             let key = (*id, pointer.generation, *offset);
+            // The loads for the other positions must not evict a block that this fetch is about to read.
+            self.with_block(key, |block| {
+                block.progress = block.progress.min(Progress::Unread);
+                block.last_use = io.now();
+            });
             self.load_if_missing(key, pointer);
             keys.push(key);
         }

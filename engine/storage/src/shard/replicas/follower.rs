@@ -196,14 +196,21 @@ impl Shard {
             .iter()
             .flat_map(|chunk| batches(chunk))
             .map(|batch| batch.expect("a leader must send complete batches"));
-        let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
+        let mut all = all.peekable();
+        // A mirror has fillers outside the compacted part of its log, and the log can start inside one (M4, M6).
+        let mut gaps_end = append.bounds.holes;
+        while let Some(earlier) = all.next_if(|batch| batch.base_offset() < from) {
+            if earlier.record_count() == 0 {
+                gaps_end = gaps_end.max(earlier.last_offset() + 1);
+            }
+        }
         while log.log_end_offset() < append.to {
             let (end, filler) = (log.log_end_offset(), &mut Vec::new());
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
                 let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
                 assert!(
-                    gap_end <= append.bounds.holes,
-                    "{}: offset gaps may occur only in the compacted part of a log",
+                    gap_end <= gaps_end,
+                    "{}: offset gaps may occur only in a filler or in the compacted part of a log",
                     partition.name
                 );
                 *filler = replication::filler(gap_end - end);

@@ -298,8 +298,12 @@ impl PartitionCopy {
         Ok(bytes)
     }
 
+    /// Returns the last time at which the log was empty or complete, or 0. A time in the future proves nothing: the
+    /// clock has gone back since, or was another leader's. A small difference between clocks is tolerated.
     fn complete_ms(&self, local: &Local<'_>) -> i64 {
-        self.empty_ms.max(local.caught_up_ms).max(local.position.complete_ms)
+        let latest_ms = local.now_ms.saturating_add(local.log.delete_retention_ms.unwrap_or(0) / 8);
+        let times = [self.empty_ms, local.caught_up_ms, local.position.complete_ms];
+        times.into_iter().filter(|time_ms| *time_ms <= latest_ms).max().unwrap_or(0)
     }
 
     /// Returns the position that the metadata needs before batches of `epoch` follow, and before a skip to `skip_end`.
@@ -327,11 +331,11 @@ impl PartitionCopy {
         })
     }
 
-    /// Returns a position with a newer [`Position::complete_ms`], if the next leader will need one (M12).
+    /// Returns a position with a current [`Position::complete_ms`], if the next leader will need one (M12).
     pub fn refreshed_position(&self, local: &Local<'_>) -> Option<Position> {
         let position = local.position;
         let complete_ms = self.complete_ms(local);
-        let is_due = complete_ms - position.complete_ms > local.log.delete_retention_ms? / 8;
+        let is_due = (complete_ms - position.complete_ms).abs() > local.log.delete_retention_ms? / 8;
         (is_due && position.version > 0).then(|| Position {
             version: position.version.wrapping_add(1),
             complete_ms,

@@ -389,6 +389,8 @@ fn compaction_stops_a_partition_that_has_been_behind_for_too_long() {
     };
     for records in [batch(11..13), compacted(10..13, 2), compacted(10..13, 0)] {
         assert!(plan(RETENTION_MS / 2, &records).is_ok());
+        assert!(plan(-RETENTION_MS / 8, &records).is_ok());
+        assert_stops(plan(-RETENTION_MS, &records), StopReason::MissedCompaction, "tombstone");
         assert_stops(plan(RETENTION_MS / 2 + 1, &records), StopReason::MissedCompaction, "tombstone");
     }
     let whole = batch(10..13);

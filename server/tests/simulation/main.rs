@@ -346,6 +346,30 @@ mod cluster_seeds {
         assert_eq!(run_seeds(REPAIRS, 35..36, 1).failures(), Vec::<String>::new());
     }
 
+    /// Regression test: the mirror's clock went back during a restart, so a long absence looked like none.
+    #[test]
+    fn mirror_misses_no_tombstone_after_its_clock_has_gone_back() {
+        assert_eq!(run_seeds(MIRRORED, 70..71, 1).failures(), Vec::<String>::new());
+    }
+
+    /// Regression test: the follower took the rest of the filler for missing batches, and aborted.
+    #[test]
+    fn follower_copies_a_log_that_starts_inside_a_filler() {
+        assert_eq!(run_seeds(MIRRORED, 84..85, 1).failures(), Vec::<String>::new());
+    }
+
+    /// Regression test: the checker accepted the fillers of a skip only until the failover.
+    #[test]
+    fn fillers_of_a_skip_may_outlive_a_failover() {
+        assert_eq!(run_seeds(MIRRORED, 45..46, 1).failures(), Vec::<String>::new());
+    }
+
+    /// Regression test: the operator kept a rate at which every copy of a compacted topic stopped.
+    #[test]
+    fn compacted_topic_is_promoted_once_the_rate_is_lifted() {
+        assert_eq!(run_seeds(MIRRORED, 15..16, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: the last backup was older than the topic `_schemas`, and the restored cluster began with id 1.
     #[test]
     fn restore_without_schemas_reuses_no_id() {

@@ -110,7 +110,8 @@ fn check_partition(
         next = batch.last_offset() + 1;
         // A mirror covers the offsets that its source has deleted with a reset marker and fillers, and deletes those.
         let is_cover = batch.record_count() == 0 || batch.producer_id() == i64::MAX;
-        if workload.is_mirror.get() && is_cover && history.may_start_at(id, next, workload.now_ms()) {
+        let is_copied = workload.is_mirror.get() || next <= history.skipped_end(id);
+        if is_copied && is_cover && history.may_start_at(id, next, workload.now_ms()) {
             first = next;
         }
         let begun = (batch.producer_id(), 0)..=(batch.producer_id(), batch.last_offset());

@@ -106,6 +106,8 @@ struct Partition {
     disk_limit_ms: i64,
     /// The end of the records that the remote store has for certain.
     uploaded_end: i64,
+    /// The end of the offsets that a mirror had skipped when it became writable.
+    skipped_end: i64,
     /// For each consumer, the offset up to which it has read everything that was not deleted.
     positions: BTreeMap<&'static str, i64>,
 }
@@ -265,6 +267,11 @@ impl History {
         let causes = self.deletion_causes(id, start, now_ms).unwrap_or_else(|violation| panic!("{violation}"));
         self.occurred.extend(causes);
         self.partition(id).start = start;
+    }
+
+    /// Returns the end of the offsets that a mirror had skipped when it became writable. Its log may still cover them.
+    pub(super) fn skipped_end(&self, id: PartitionId) -> i64 {
+        self.partitions[&id].skipped_end
     }
 
     /// Returns true if the topic's rules allow the deletion of every record below `start`.
@@ -502,7 +509,8 @@ impl History {
                 self.partitions.remove(&id);
                 continue;
             };
-            let partition = self.partitions.remove(&id).expect("the partition was just listed");
+            let mut partition = self.partitions.remove(&id).expect("the partition was just listed");
+            partition.skipped_end = image.mirrors.positions.get(&copy).map_or(0, |position| position.skipped_end);
             partition.by_key.values().flatten().for_each(|record| self.records[*record].sent.partition = copy);
             self.partitions.insert(copy, partition);
             let Topic { name, is_deleted } = &self.topics[&id.topic_id];

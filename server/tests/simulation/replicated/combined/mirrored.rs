@@ -359,8 +359,11 @@ async fn promote(workload: Rc<Workload>, mut router: Router) {
         if status.is_finished && counts.sealing == 0 && status.topics == TOPICS.len() {
             return Ok(true);
         }
-        if status.settings.is_paused {
-            set_paused(&workload, router, false).await?;
+        // At a low rate, every new copy of a compacted topic can fall behind for too long.
+        let rate = status.settings.rate.filter(|_| stopped.is_empty());
+        let after = MirrorSettings { is_paused: false, rate, ..status.settings.clone() };
+        if after != status.settings {
+            act(router, Action::Alter { before: status.settings, after, retries: false }).await?.ok();
         } else if !stopped.is_empty() {
             act(router, Action::CancelPromotion).await?.ok();
             act(router, Action::Resync { topics: stopped, is_dry_run: false }).await?.ok();

@@ -358,6 +358,12 @@ mod cluster_seeds {
         assert_eq!(run_seeds(MIRRORED, 84..85, 1).failures(), Vec::<String>::new());
     }
 
+    /// Regression test: the checker accepted the fillers of a skip, but not the gap that compaction makes of them.
+    #[test]
+    fn mirror_may_compact_the_fillers_of_a_skip() {
+        assert_eq!(run_seeds(MIRRORED, 180..181, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: the checker accepted the fillers of a skip only until the failover.
     #[test]
     fn fillers_of_a_skip_may_outlive_a_failover() {

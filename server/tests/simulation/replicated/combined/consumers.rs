@@ -107,12 +107,16 @@ fn check_partition(
     let mut first = offset;
     let mut next = offset;
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
+        let follows_gap = batch.base_offset() > next && history.is_compacted(id);
         next = batch.last_offset() + 1;
         // A mirror covers the offsets that its source has deleted with a reset marker and fillers, and deletes those.
         let is_cover = batch.record_count() == 0 || batch.producer_id() == i64::MAX;
-        let is_copied = workload.is_mirror.get() || next <= history.skipped_end(id);
-        if is_copied && is_cover && history.may_start_at(id, next, workload.now_ms()) {
-            first = next;
+        // Its own compaction may remove the fillers first.
+        for end in [follows_gap.then(|| batch.base_offset()), is_cover.then_some(next)].into_iter().flatten() {
+            let end = if workload.is_mirror.get() { end } else { end.min(history.skipped_end(id)) };
+            if end > first && history.may_start_at(id, end, workload.now_ms()) {
+                first = end;
+            }
         }
         let begun = (batch.producer_id(), 0)..=(batch.producer_id(), batch.last_offset());
         let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();

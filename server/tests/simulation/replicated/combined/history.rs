@@ -324,6 +324,10 @@ impl History {
         }
     }
 
+    pub(super) fn is_compacted(&self, id: PartitionId) -> bool {
+        self.rules_of(id).is_compacted
+    }
+
     /// Returns true if compaction may remove the record.
     fn may_be_compacted(&self, number: RecordId) -> bool {
         let Record { sent, offset, .. } = &self.records[number];

@@ -117,11 +117,20 @@ pub struct PartitionCopy {
     source_start: i64,
     /// The last time at which the log had no records, in milliseconds since the Unix epoch.
     empty_ms: i64,
+    /// True if the log ended with skipped offsets when the current check began.
+    ends_with_skip: bool,
 }
 
 impl Default for PartitionCopy {
     fn default() -> PartitionCopy {
-        PartitionCopy { stage: Stage::Unchecked, source_epoch: -1, last: None, source_start: 0, empty_ms: 0 }
+        PartitionCopy {
+            stage: Stage::Unchecked,
+            source_epoch: -1,
+            last: None,
+            source_start: 0,
+            empty_ms: 0,
+            ends_with_skip: false,
+        }
     }
 }
 
@@ -154,6 +163,7 @@ impl PartitionCopy {
     pub fn next(&mut self, log: &MirroredLog, position: &Position) -> Result<Next, Failure> {
         if self.stage == Stage::Unchecked {
             check_attachment(log, position)?;
+            self.ends_with_skip = log.end == position.skipped_end;
             let epoch = position.last_epoch(log.end, log.last_leader_epoch);
             if (0..epoch).contains(&self.source_epoch) {
                 return Err(Failure::Retry("the source reports an older leader epoch than that of the copied records"));
@@ -186,7 +196,9 @@ impl PartitionCopy {
     /// # Errors
     /// If the source does not have the last local batch in that epoch.
     pub fn on_epoch_end(&mut self, log: &MirroredLog, asked: i32, (epoch, end): (i32, i64)) -> Result<(), Failure> {
-        if end >= 0 && (epoch != asked || end < log.end) {
+        // A skip can have an epoch in which the source wrote nothing. The source's other replicas do not know that epoch.
+        let has_epoch = epoch == asked || epoch < asked && self.ends_with_skip;
+        if end >= 0 && (!has_epoch || end < log.end) {
             let detail = format!(
                 "the copy has offsets up to {} from the source's leader epoch {asked}, but on the source epoch \
                  {epoch} ends at offset {end}, as after an unclean election",

@@ -364,6 +364,12 @@ mod cluster_seeds {
         assert_eq!(run_seeds(MIRRORED, 180..181, 1).failures(), Vec::<String>::new());
     }
 
+    /// Regression test: the source's next leader did not know the epoch of the skip, and the partition stopped.
+    #[test]
+    fn skip_to_the_end_of_the_source_survives_its_election() {
+        assert_eq!(run_seeds(MIRRORED, 295..296, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: the checker accepted the fillers of a skip only until the failover.
     #[test]
     fn fillers_of_a_skip_may_outlive_a_failover() {

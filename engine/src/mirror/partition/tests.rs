@@ -314,6 +314,19 @@ fn the_epoch_and_the_last_batch_are_checked_before_copying() {
 }
 
 #[test]
+fn the_source_need_not_know_the_epoch_of_a_skip() {
+    let check = |skipped_end: i64, end: i64| {
+        let mut copy = unchecked();
+        let position = Position { skipped_end, ..current_position() };
+        assert_eq!(copy.next(&log_to(10), &position), Ok(Next::EpochEnd(SOURCE_EPOCH)));
+        copy.on_epoch_end(&log_to(10), SOURCE_EPOCH, (SOURCE_EPOCH - 1, end))
+    };
+    assert_eq!(check(10, 10), Ok(()));
+    assert_stops(check(10, 9), StopReason::Diverged, "ends at offset 9");
+    assert_stops(check(9, 10), StopReason::Diverged, "ends at offset 10");
+}
+
+#[test]
 fn the_source_must_have_the_same_epoch_up_to_the_log_end() {
     let check = |answer: (i32, i64)| unchecked().on_epoch_end(&log_to(10), SOURCE_EPOCH, answer);
     assert_eq!(check((SOURCE_EPOCH, 20)), Ok(()));

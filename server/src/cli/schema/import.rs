@@ -59,7 +59,7 @@ struct Report {
     verified_ids: usize,
     /// The ids and versions that name another schema in the target.
     conflicts: Vec<String>,
-    /// What could not be copied, with the reasons.
+    /// The items that could not be copied, with the reasons.
     problems: Vec<String>,
     dry_run: bool,
 }

@@ -42,7 +42,7 @@ pub(super) struct Snapshot {
     pub versions: Vec<Version>,
     /// The [`COPIED_CONFIGS`] that are set, globally and by subject.
     pub configs: BTreeMap<Option<String>, Map<String, Value>>,
-    /// What the source has and the snapshot does not, with the reasons.
+    /// The source's items that are missing from the snapshot, with the reasons.
     pub problems: Vec<String>,
     bytes: usize,
     listed_versions: usize,

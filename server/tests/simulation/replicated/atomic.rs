@@ -106,6 +106,11 @@ impl Writer {
         self.retry(async |it| it.end(committed).await).await.expect("the transaction ends");
     }
 
+    /// Commits with the protocol before KIP-890, whose marker keeps the producer's epoch.
+    pub(super) async fn commit_in_same_epoch(self) {
+        Writer { bumps_epoch: false, ..self }.finish(true).await;
+    }
+
     async fn init_producer_id(&mut self) -> Result<(), ConnectionLost> {
         self.coordinator = self.router.coordinator(1, &self.id).await?;
         let request = InitProducerIdRequest {

@@ -10,7 +10,6 @@ use super::known::Topic;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, ScenarioClient, TOPIC_RESOURCE};
 use super::{load, ms};
-use crate::connection::ConnectionLost;
 use crate::seed::Outcome;
 
 const KEY: u64 = 0;
@@ -110,9 +109,7 @@ pub(crate) fn miss_a_commit_marker() {
         let (client, world) = (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, &cluster.world);
         client.set_config(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
         client.move_to(&[1, 2, 3], 3);
-        let shared = clients.clone();
-        let writer =
-            world.block_on(cluster.clients, move |io| Writer::new(shared.router(io, 0), Topic::Keyed, 0).leave_open());
+        let writer = open_transaction(&client);
         client.kill(&cluster.brokers()[2]);
         world.run_for(ms(3_000));
         world.block_on(cluster.clients, move |_| writer.finish(true));
@@ -120,11 +117,63 @@ pub(crate) fn miss_a_commit_marker() {
         [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
         nemesis.start_all();
         client.move_to(&[3, 1, 2], 3);
-        client.retry(async |clients, router, partition_id| {
-            let stable = load::last_stable_offset(router, partition_id).await?;
-            assert_eq!(stable, clients.known.borrow().end(partition_id), "a transaction is open");
-            Ok::<_, ConnectionLost>(())
-        });
+        assert_transaction_has_ended(&client);
+    });
+}
+
+fn open_transaction(client: &ScenarioClient<'_>) -> Writer {
+    let clients = client.clients.clone();
+    let open = move |io| Writer::new(clients.router(io, 0), Topic::Keyed, 0).leave_open();
+    client.cluster.world.block_on(client.cluster.clients, open)
+}
+
+/// Checks that no transaction holds back the last stable offset, also while the same producer has a later one open.
+fn assert_transaction_has_ended(client: &ScenarioClient<'_>) {
+    let stable = || client.retry(async |_, router, partition_id| load::last_stable_offset(router, partition_id).await);
+    let end = client.clients.known.borrow().end(client.partition_id);
+    assert_eq!(stable(), end, "a transaction is open");
+    let writer = open_transaction(client);
+    assert_eq!(stable(), end, "the producer's next transaction has moved the last stable offset back");
+    client.cluster.world.block_on(client.cluster.clients, move |_| writer.finish(false));
+    client.produce(vec![(KEY, Some(2))]);
+}
+
+/// Compaction keeps a producer's last batch without its records, and removes the marker after it.
+#[test]
+fn emptied_batch_opens_no_transaction_on_a_new_replica() {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) };
+        client.move_to(&[1, 2], 2);
+        let writer = open_transaction(&client);
+        cluster.world.block_on(cluster.clients, move |_| writer.commit_in_same_epoch());
+        client.produce(vec![(KEY, Some(1))]);
+        [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
+        client.move_to(&[3, 1, 2], 3);
+        assert_transaction_has_ended(&client);
+    });
+}
+
+/// Compaction K3: a leader that never had the aborted records still counts the removal of their marker.
+#[test]
+fn aborted_records_stay_hidden_if_a_new_replica_removes_their_marker() {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) };
+        client.set_config(TOPIC_RESOURCE, "keyed", "delete.retention.ms", "15000");
+        client.move_to(&[1, 3], 2);
+        client.produce(vec![(KEY, Some(1))]);
+        let writer = open_transaction(&client);
+        client.kill(&cluster.brokers()[2]);
+        cluster.world.run_for(ms(3_000));
+        cluster.world.block_on(cluster.clients, move |_| writer.finish(false));
+        write_other_keys(&client, 100);
+        client.move_to(&[2, 1, 3], 2);
+        [1_000, 2_000, 3_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
+        nemesis.start_all();
+        client.move_to(&[3, 1, 2], 3);
+        write_other_keys(&client, 4_000);
+        let (_, _, records) = client.retry(async |clients, router, id| load::read_all(clients, router, id, 2).await);
+        let values = records.iter().filter(|(_, (key, _))| *key == KEY).map(|(_, (_, value))| *value);
+        assert_eq!(Vec::from_iter(values), [Some(1)], "an aborted record has replaced a committed one");
     });
 }
 

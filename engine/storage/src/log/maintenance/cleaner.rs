@@ -648,7 +648,8 @@ impl<'a> CompactionPass<'a> {
             is_over = true;
         }
         if is_over && self.is_due(batch) {
-            let mut counts = aborted.is_some();
+            // A replica that never had the aborted records has no index entry, but a lagging replica may have them.
+            let mut counts = matches!(parse_marker(batch), Ok(Some(marker)) if !marker.committed);
             if planted!(CommitCounted) {
                 counts = true;
             }

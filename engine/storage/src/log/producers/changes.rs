@@ -110,7 +110,8 @@ impl Producer {
             last_offset: self.last_offset,
             timestamp: batch.max_timestamp(),
         });
-        if batch.attributes().is_transactional() && self.open_since.is_none() {
+        // Compaction keeps a producer's last batch without its records, and may have removed the marker after it.
+        if batch.attributes().is_transactional() && batch.record_count() > 0 && self.open_since.is_none() {
             self.open_since = Some(base_offset);
         }
     }
@@ -365,5 +366,42 @@ mod tests {
         state.encode(&mut bytes);
         assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));
         assert!((0..bytes.len()).all(|len| ProducerChanges::decode(&mut &bytes[..len]).is_none()));
+    }
+
+    #[test]
+    fn the_encoding_matches_the_golden_file() {
+        let mut batches = LastBatches::default();
+        batches.push(ProducerBatch {
+            first_sequence: 1,
+            last_sequence: 2,
+            base_offset: 3,
+            last_offset: 4,
+            timestamp: 5,
+        });
+        let producer = Producer {
+            epoch: 6,
+            coordinator_epoch: 7,
+            open_since: Some(8),
+            last_offset: 9,
+            last_timestamp: 10,
+            batches,
+        };
+        let full = ProducerChanges {
+            is_snapshot: false,
+            removed: vec![11],
+            known: [(12, Arc::new(producer))].into(),
+            revoked: vec![RevokedTransaction { producer_id: 13, first_offset: 14, marker_offset: 15 }],
+            evicted: Some((16, 17)),
+        };
+        let encode = |state: ProducerChanges| {
+            let mut bytes = Vec::new();
+            state.encode(&mut bytes);
+            assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));
+            bytes
+        };
+        crate::link::golden::Samples::default()
+            .bytes("changes with every field", &encode(full))
+            .bytes("a snapshot", &encode(ProducerChanges { evicted: Some((3, 4)), ..changes(true, &[], &[(1, 2)]) }))
+            .check("producers", crate::version::Version::V1);
     }
 }

@@ -516,6 +516,27 @@ impl ProducerStates {
         states.open.iter().find(reaches).map(|(first, _)| *first)
     }
 
+    /// Ends the open transactions whose records are all below `offset`, without a marker.
+    pub(in crate::log) fn end_transactions_below(&mut self, offset: i64) {
+        let states = self.states.borrow();
+        let ended = states.open.range(..offset).filter(|(_, id)| states.slots[*id].newest.last_offset < offset);
+        let ended = Vec::from_iter(ended.map(|(first_offset, id)| (*first_offset, *id)));
+        drop(states);
+        for (first_offset, id) in ended {
+            self.with_slot(id, |states| {
+                states.open.remove(&first_offset);
+                let slot = states.slots.get_mut(&id).expect("an open transaction has a producer");
+                Arc::make_mut(&mut slot.newest).open_since = None;
+                if slot.drained.as_ref().is_some_and(|drained| drained.last_offset == slot.newest.last_offset) {
+                    slot.drained = Some(slot.newest.clone());
+                    if slot.saved == CheckpointStatus::Current {
+                        slot.saved = CheckpointStatus::Outdated;
+                    }
+                }
+            });
+        }
+    }
+
     /// Updates the state for a batch appended at `base_offset`. Batches without a producer id are ignored. If the batch
     /// is a marker that ends an open transaction, returns that transaction.
     pub(crate) fn apply(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<CompletedTransaction> {

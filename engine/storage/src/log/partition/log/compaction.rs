@@ -37,6 +37,16 @@ impl Log {
         self.bounds.decided = self.bounds.decided.max(end);
     }
 
+    /// Compaction K9: ends the transactions whose commit markers another replica removed before this one got them. The
+    /// producer's next transaction would otherwise continue such a transaction. The producer state must cover the
+    /// batches below `end`.
+    pub(super) fn end_decided_transactions(&mut self, end: i64) {
+        let has_every_marker = end >= self.bounds.holes && self.corrupt_ranges.0.is_empty();
+        if self.bounds.decided > 0 && has_every_marker && !planted!(TransactionsStayOpen) {
+            self.producers.end_transactions_below(self.bounds.decided);
+        }
+    }
+
     /// Records the progress of a finished compaction pass:
     ///
     /// - `settled`: the offset below which all superseded records have been removed ([`Bounds::settled`]).

@@ -21,7 +21,7 @@ use super::source::{Address, Query, SourceConnection, describe};
 use crate::client::error::check;
 use crate::client::metadata::{EARLIEST, LATEST};
 use crate::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
-use crate::metadata::mirrors::Position;
+use crate::metadata::mirrors::{Position, Stop};
 use crate::protocol::{ApiKey, ErrorCode};
 use crate::record::control::reset_marker;
 use crate::record::{BatchView, batches};
@@ -239,6 +239,7 @@ impl Link {
         while !self.touched.is_empty() {
             let mut epoch_checks = Vec::new();
             let mut out_of_range = Vec::new();
+            let mut stops = Vec::new();
             while let Some(key) = self.touched.pop_first() {
                 self.yield_budget.spend(1).await;
                 match self.visit(&key).await {
@@ -252,7 +253,7 @@ impl Link {
                 let (keys, epochs): (Vec<_>, Vec<_>) = epoch_checks.into_iter().unzip();
                 let ends = connection.epoch_ends(&self.queries(&keys), &epochs).await?;
                 for ((key, asked), end) in keys.iter().zip(epochs).zip(ends) {
-                    self.apply_answer(key, end, |it, log, end| it.copy.on_epoch_end(log, asked, end));
+                    self.apply_answer(key, end, &mut stops, |it, log, end| it.copy.on_epoch_end(log, asked, end));
                 }
             }
             if !out_of_range.is_empty() {
@@ -261,11 +262,28 @@ impl Link {
                 let latest = connection.list_offsets(&queries, LATEST, false).await?;
                 for ((key, earliest), latest) in out_of_range.iter().zip(earliest).zip(latest) {
                     let both = earliest.and_then(|earliest| Ok((earliest, latest?)));
-                    self.apply_answer(key, both, |it, log, (earliest, latest)| {
+                    self.apply_answer(key, both, &mut stops, |it, log, (earliest, latest)| {
                         it.copy.on_offsets(log, earliest, latest)
                     });
                 }
             }
+            if !stops.is_empty() {
+                self.confirm_stops(connection, stops).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops partitions unless the answers were about another topic. OffsetForLeaderEpoch and ListOffsets have no topic
+    /// ids, so the broker that has answered must still know each topic by its old id.
+    async fn confirm_stops(&mut self, connection: &mut SourceConnection, stops: Vec<(Key, Stop)>) -> Result<()> {
+        let metadata = connection.metadata(&stops.iter().map(|(key, _)| &*key.0).collect()).await?;
+        for (key, stop) in stops {
+            let failure = match metadata.topics.get(&*key.0) {
+                Some(Ok(topic)) if topic.is_topic(self.partitions[&key].source_id) => Failure::Stop(stop),
+                _ => Failure::Retry("the topic has changed on the source"),
+            };
+            self.interrupt(&key, Interruption::Failed(failure));
         }
         Ok(())
     }
@@ -279,6 +297,7 @@ impl Link {
         &mut self,
         key: &Key,
         answer: Result<T, i16>,
+        stops: &mut Vec<(Key, Stop)>,
         apply: impl FnOnce(&mut CopiedPartition, &MirroredLog, T) -> Result<(), Failure>,
     ) {
         let partition = self.partitions.get_mut(key).expect("a partition stays in its link during a request");
@@ -286,6 +305,7 @@ impl Link {
         let applied = || Ok(apply(partition, &log?, answer.map_err(Interruption::Source)?)?);
         match applied() {
             Ok(()) => drop(self.touched.insert(key.clone())),
+            Err(Interruption::Failed(Failure::Stop(stop))) => stops.push((key.clone(), stop)),
             Err(interruption) => self.interrupt(key, interruption),
         }
     }

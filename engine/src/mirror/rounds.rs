@@ -246,7 +246,8 @@ impl Rounds {
         let image = mirroring.image();
         let patterns = self.patterns.as_mut().expect("the patterns have been compiled");
         let is_own = |name: &str| own_topic(&image, &runner.name, name).is_some();
-        let mut selects = |name: &str| is_own(name) || patterns.topics.is_match(name) == Ok(true);
+        let is_excluded = |name: &str| image.mirrors.excludes(&runner.name, name);
+        let mut selects = |name: &str| is_own(name) || !is_excluded(name) && patterns.topics.is_match(name) == Ok(true);
         let has_pending = runner.findings.borrow().pending.is_some();
         let mut offsets = Ok(offsets::SourceOffsets::new(mirroring));
         if let Some(groups) = patterns.groups.as_mut().filter(|_| !has_pending) {

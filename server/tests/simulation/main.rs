@@ -364,6 +364,12 @@ mod cluster_seeds {
         assert_eq!(run_seeds(MIRRORED, 180..181, 1).failures(), Vec::<String>::new());
     }
 
+    /// Regression test: the epoch check, which names its topic, took a recreated topic for a diverged one.
+    #[test]
+    fn topic_that_is_recreated_during_the_epoch_check_has_not_diverged() {
+        assert_eq!(run_seeds(MIRRORED, 469..470, 1).failures(), Vec::<String>::new());
+    }
+
     /// Regression test: the source's next leader did not know the epoch of the skip, and the partition stopped.
     #[test]
     fn skip_to_the_end_of_the_source_survives_its_election() {

@@ -255,6 +255,16 @@ fn clear_stops(context: &mut Context<'_>, name: &str) {
     }
 }
 
+/// Returns the record that keeps a mirror from copying a sealed topic again after its deletion (M13).
+pub(super) fn on_topic_deleted(context: &Context<'_>, id: Uuid) -> Option<MetadataRecord> {
+    let mirror = context.image.mirrors.topics.get(&id).filter(|it| it.phase.is_sealed())?.mirror.clone()?;
+    Some(MetadataRecord::MirrorExclusion { topic: context.image.topics[&id].name.clone(), mirror: Some(mirror) })
+}
+
+fn end_exclusion(topic: &str) -> MetadataRecord {
+    MetadataRecord::MirrorExclusion { topic: topic.to_owned(), mirror: None }
+}
+
 async fn delete_topics(context: &mut Context<'_>, ids: impl Iterator<Item = Uuid>) -> Outcome {
     let topics = Vec::from_iter(ids.map(|id| TopicName { name: None, id }));
     super::topics::delete(context, &topics).await.into_iter().try_for_each(|deleted| deleted.result)
@@ -282,6 +292,8 @@ async fn delete(context: &mut Context<'_>, name: &str, deletes_topics: bool) -> 
     for (binding, _) in image.mirrors.acls.iter().filter(|(_, owner)| *owner == name) {
         context.records.push(MetadataRecord::MirroredAcl { binding: binding.clone(), mirror: None });
     }
+    let excluded = image.mirrors.exclusions.iter().filter(|(_, owner)| *owner == name);
+    context.records.extend(excluded.map(|(topic, _)| end_exclusion(topic)));
     context.records.push(MetadataRecord::Mirror { name: name.to_owned(), mirror: None });
     delete_topics(context, copies.into_iter()).await
 }
@@ -305,7 +317,11 @@ async fn resync(context: &mut Context<'_>, name: &str, mirror: &Mirror, ids: &BT
             )));
         }
     }
-    delete_topics(context, topics.iter().map(|topic| topic.id)).await
+    delete_topics(context, topics.iter().map(|topic| topic.id)).await?;
+    let was_own = |id| image.mirrors.topics.get(id).is_some_and(|it| it.mirror.as_deref() == Some(name));
+    let excluded = topics.iter().filter(|topic| was_own(&topic.id) || image.mirrors.excludes(name, &topic.name));
+    context.records.extend(excluded.map(|topic| end_exclusion(&topic.name)));
+    Ok(())
 }
 
 /// Returns the record that begins the leader epoch `leader_epoch` of a partition, with the same leader.

@@ -277,6 +277,7 @@ pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> V
             Ok((id, _)) => {
                 context.records.push(MetadataRecord::RemoveTopic { id });
                 context.records.extend(remote::on_topic_deleted(context, id));
+                context.records.extend(mirrors::on_topic_deleted(context, id));
                 Ok(())
             }
             Err(ref api_error) => Err(api_error.clone()),

@@ -347,6 +347,7 @@ impl MetadataImage {
             | MetadataRecord::MirroredTopic { .. }
             | MetadataRecord::MirrorPosition { .. }
             | MetadataRecord::MirrorSeal { .. }
+            | MetadataRecord::MirrorExclusion { .. }
             | MetadataRecord::ScramSecret(_)
             | MetadataRecord::Cluster { .. }
             | MetadataRecord::ChosenClusterId { .. }
@@ -462,6 +463,7 @@ impl MetadataImage {
                 self.mirrors.seals.insert_mut(*id, *seal);
             }
             MetadataRecord::MirrorSeal { id, seal: None } => drop(self.mirrors.seals.remove_mut(id)),
+            MetadataRecord::MirrorExclusion { topic, mirror } => self.mirrors.set_exclusion(topic, mirror.as_deref()),
             MetadataRecord::MirroredAcl { binding, mirror: Some(name) } => {
                 self.mirrors.acls.insert_mut(binding.clone(), name.clone());
             }
@@ -797,6 +799,7 @@ impl MetadataDelta {
             | MetadataRecord::Mirror { .. }
             | MetadataRecord::MirrorPosition { .. }
             | MetadataRecord::MirroredAcl { .. }
+            | MetadataRecord::MirrorExclusion { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

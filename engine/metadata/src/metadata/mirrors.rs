@@ -251,6 +251,8 @@ pub struct Mirrors {
     pub seals: Map<PartitionId, Seal>,
     /// The ACLs that a mirror has added, each with the mirror's name (M16).
     pub acls: Map<AclBinding, String>,
+    /// The names of the topics that were deleted after their sealing, each with the mirror that had copied it (M13).
+    pub exclusions: Map<String, String>,
 }
 
 /// Checks the name of a mirror, which is also the name of a file.
@@ -332,9 +334,21 @@ impl Mirrors {
         })
     }
 
-    /// Returns the estimated memory of the topics, positions and seals, in bytes.
+    /// Returns true if `mirror` must not create `topic` again.
+    pub fn excludes(&self, mirror: &str, topic: &str) -> bool {
+        self.exclusions.get(topic).is_some_and(|name| name == mirror)
+    }
+
+    /// Returns the estimated memory of the topics, positions, seals and exclusions, in bytes.
     pub fn bytes(&self) -> usize {
-        (self.topics.size() + self.positions.size() + self.seals.size()) * ENTRY_BYTES
+        (self.topics.size() + self.positions.size() + self.seals.size() + 2 * self.exclusions.size()) * ENTRY_BYTES
+    }
+
+    pub(super) fn set_exclusion(&mut self, topic: &str, mirror: Option<&str>) {
+        match mirror {
+            Some(mirror) => self.exclusions.insert_mut(topic.to_owned(), mirror.to_owned()),
+            None => drop(self.exclusions.remove_mut(topic)),
+        }
     }
 
     pub(super) fn set_mirror(&mut self, name: &str, mirror: Option<&Mirror>) {
@@ -363,12 +377,13 @@ impl Mirrors {
 
     pub(super) fn to_records(&self) -> impl Iterator<Item = MetadataRecord> {
         use MetadataRecord as R;
-        let Mirrors { all, topics, positions, seals, acls } = self;
+        let Mirrors { all, topics, positions, seals, acls, exclusions } = self;
         let all = all.iter().map(|(name, it)| R::Mirror { name: name.clone(), mirror: Some(Box::new(it.clone())) });
         all.chain(topics.iter().map(|(id, it)| R::MirroredTopic { topic_id: *id, topic: it.clone() }))
             .chain(positions.iter().map(|(id, it)| R::MirrorPosition { id: *id, position: Box::new(it.clone()) }))
             .chain(seals.iter().map(|(id, it)| R::MirrorSeal { id: *id, seal: Some(*it) }))
             .chain(acls.iter().map(|(it, name)| R::MirroredAcl { binding: it.clone(), mirror: Some(name.clone()) }))
+            .chain(exclusions.iter().map(|(it, by)| R::MirrorExclusion { topic: it.clone(), mirror: Some(by.clone()) }))
     }
 }
 

@@ -265,6 +265,13 @@ pub enum MetadataRecord {
         /// The mirror's name, or `None` if no mirror may remove the ACL.
         mirror: Option<String>,
     },
+    /// Records that a mirror must not copy a topic again, because the topic was deleted after it became writable.
+    MirrorExclusion {
+        /// The topic's name.
+        topic: String,
+        /// The mirror's name, or `None` to end the exclusion.
+        mirror: Option<String>,
+    },
 }
 // Never reuse the number of a kind.
 variants!(MetadataRecord {
@@ -302,6 +309,7 @@ variants!(MetadataRecord {
     32 => MirrorPosition { id, position },
     33 => MirrorSeal { id, seal },
     34 => MirroredAcl { binding, mirror },
+    35 => MirrorExclusion { topic, mirror },
 });
 
 /// An error decoding a metadata record.

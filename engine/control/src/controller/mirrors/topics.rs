@@ -60,6 +60,7 @@ pub(super) async fn update(
             Some(topic) if is_own(topic) => follow(context, topic, source, &mut budget),
             Some(_) => Err(ApiError::new(ErrorCode::TopicAlreadyExists, "This cluster has a topic of that name.")),
             None if mirror.is_final => Err(invalid("The mirror adds no topics any more.")),
+            None if image.mirrors.excludes(name, &source.name) => Err(invalid("The topic has been deleted.")),
             None => create(context, name, source, &mut budget),
         };
         if result.is_err() {

@@ -179,10 +179,7 @@ pub(crate) fn recreate_the_source_topic() {
     pair.source.delete_records(10);
     pair.assert_equal(TOPIC);
     pair.mirror.set_paused(true);
-    pair.source.retry("a deletion", async |router| {
-        let request = DeleteTopicsRequest { topic_names: vec![TOPIC.into()], timeout_ms: 2_500, ..Default::default() };
-        router.request_any(request, 5).await.map(drop)
-    });
+    delete_topic(&pair.source);
     pair.source.create_topic(TOPIC, &[1], &[]);
     pair.source.produce(20);
     pair.mirror.set_paused(false);
@@ -191,6 +188,29 @@ pub(crate) fn recreate_the_source_topic() {
     assert_eq!(pair.mirror.wait_for_stop(), StopReason::TopicRecreated);
     pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
     pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("new records")));
+}
+
+fn delete_topic(side: &Side) {
+    side.retry("a deletion", async |router| {
+        let request = DeleteTopicsRequest { topic_names: vec![TOPIC.into()], timeout_ms: 2_500, ..Default::default() };
+        router.request_any(request, 5).await.map(drop)
+    });
+}
+
+/// M13: consumers would get the old records a second time.
+#[test]
+fn deleted_topic_is_not_copied_again_after_its_failover() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
+    pair.mirror.wait_for("the sealing", |status| status.partitions.writable == 1);
+    delete_topic(&pair.mirror);
+    pair.world.run_for(ms(15_000));
+    let image = pair.mirror.cluster.brokers()[0].image().expect("the broker runs");
+    assert!(image.topic(TOPIC).is_none(), "the deleted topic has returned");
+
+    pair.mirror.create_topic(TOPIC, &[1], &[("read.only", "true")]);
+    pair.mirror.act(Action::Resync { topics: vec![TOPIC.to_owned()], is_dry_run: false });
+    pair.assert_equal(TOPIC);
 }
 
 /// M12: the source removes a tombstone while the mirror is paused.

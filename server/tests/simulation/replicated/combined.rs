@@ -363,6 +363,7 @@ impl<'a> ClusterRun<'a> {
         self.nemesis.stop_random_faults();
         self.seed.heal_store();
         self.enter(Phase::Calm);
+        self.workload.spawn("operator", Phase::Stopping, operator::keep_settled);
         self.nemesis.quiesce();
         // The producers still run, so a consumer that is behind competes with new records.
         let behind = self.seed.history.borrow().backlog(consumers::SLOW_CONSUMER);

@@ -182,6 +182,15 @@ pub(super) async fn settle(workload: Rc<Workload>, mut router: Router) {
     note_operations(&workload);
 }
 
+/// Lets a node return that a late request has decommissioned: a request that timed out can still take effect.
+pub(super) async fn keep_settled(workload: Rc<Workload>, mut router: Router) {
+    while !workload.has_reached(Phase::Stopping) {
+        router.io.sleep(ms(1_000)).await;
+        router.refresh().await.ok();
+        operations::is_settled(&mut router, &workload.operations).await.ok();
+    }
+}
+
 async fn start(router: &mut Router, goal: Goal) -> Result<(), ConnectionLost> {
     let throttle = *router.rng.pick(&[None, Some(0), Some(0), Some(5_000), Some(200_000)]);
     attempt(router, OperationsRequest::Start { goal, throttle }).await

@@ -648,10 +648,10 @@ fn partition_data(part: &mut PartitionFetch, leaders: &mut LeaderHints<'_>) -> s
             .collect();
         data.records = Records::Chunks(records);
     }
-    if let Ok(id) = part.id
-        && has_moved(error)
-        && let Some((leader_id, leader_epoch)) = leaders.add(id)
-    {
+    if has_moved(error) {
+        // The Java client takes the field's default of 0 for an outdated leader, and then keeps fetching from here.
+        let id = PartitionId { topic_id: part.key.0, partition: part.key.1 };
+        let (leader_id, leader_epoch) = leaders.add(id).unwrap_or((-1, -1));
         data.current_leader = share_fetch::LeaderIdAndEpoch { leader_id, leader_epoch };
     }
     data

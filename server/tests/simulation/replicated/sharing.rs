@@ -6,6 +6,7 @@
 //! - A record whose lock was renewed is not delivered again before that lock ends.
 
 mod lag;
+mod leader_hints;
 pub(crate) mod single_node;
 
 use std::collections::BTreeMap;

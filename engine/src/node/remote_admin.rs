@@ -377,7 +377,7 @@ impl RemoteAdmin {
         let next_sequence = listing.next_sequence(sequence);
         let (pointer, min_epoch) = match candidate {
             Some(it) => (it.copy(&self.client, &self.catalog(), id, next_sequence).await?, it.manifest.leader_epoch),
-            None => (RemotePointer { sequence: next_sequence, ..current.switched_off() }, 0),
+            None => (RemotePointer { sequence: listing.next_empty_sequence(sequence), ..current.switched_off() }, 0),
         };
         self.check_owner().await?;
         let leader = self.core.config().node_id;

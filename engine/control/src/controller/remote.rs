@@ -79,7 +79,10 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
                 (state.leader, state.last_known_leader) = (NO_LEADER, *leader);
             }
             let generation = pointer.generation.max(current.generation + 1);
-            let pointer = RemotePointer { generation, ..pointer.succeeding(&current) };
+            let mut pointer = RemotePointer { generation, ..pointer.succeeding(&current) };
+            if pointer.end > current.end {
+                pointer.replaced_end = pointer.end;
+            }
             context.records.push(MetadataRecord::RemotePointer { topic_id, partition, pointer });
             context.records.push(MetadataRecord::Partition { topic_id, partition, state });
         }
@@ -123,7 +126,7 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             }
             for (&partition, &(pointer, _)) in pointers.range(first..) {
                 let restored_end = pointer.end.max(pointer.start);
-                let mut pointer = RemotePointer { restored_end, is_retention_paused: true, ..pointer };
+                let mut pointer = RemotePointer { restored_end, is_retention_paused: true, replaced_end: 0, ..pointer };
                 if planted!(RestoreInheritsRetention) {
                     pointer.is_retention_paused = false;
                 }

@@ -47,6 +47,8 @@ pub struct RemotePointer {
     pub restored_end: i64,
     /// True from a restore until the operator has accepted the retention. Retention deletes nothing meanwhile (TS26).
     pub is_retention_paused: bool,
+    /// Below this offset, an adoption may have replaced the records that the replicas have. At most `end` (TS25).
+    pub replaced_end: i64,
 }
 fields!(RemotePointer {
     sequence,
@@ -62,7 +64,8 @@ fields!(RemotePointer {
     max_timestamp,
     oldest,
     restored_end,
-    is_retention_paused
+    is_retention_paused,
+    replaced_end
 });
 
 /// The values of an object that retention needs.
@@ -102,7 +105,8 @@ impl RemotePointer {
     /// Returns this pointer as the successor of `current`, with the fields that no manifest has.
     pub fn succeeding(self, current: &RemotePointer) -> RemotePointer {
         let RemotePointer { restored_end, is_retention_paused, .. } = *current;
-        RemotePointer { start: self.start.max(current.start), restored_end, is_retention_paused, ..self }
+        let replaced_end = current.replaced_end.min(self.end);
+        RemotePointer { start: self.start.max(current.start), restored_end, is_retention_paused, replaced_end, ..self }
     }
 }
 

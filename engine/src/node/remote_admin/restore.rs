@@ -477,7 +477,7 @@ async fn read_partition(
         admin.check_owner().await?;
     }
     let listing = Listing::load(&admin.client, id, None).await?;
-    let empty = RemotePointer { sequence: listing.next_sequence(0), ..RemotePointer::default() };
+    let empty = RemotePointer { sequence: listing.next_empty_sequence(0), ..RemotePointer::default() };
     // Unlike a failure of the store, this error is not worth a retry.
     let out_of_range = |name: &str| invalid(corrupt(name, "it has values that are out of range").message);
     check_pointer(&empty, 0).map_err(|_| out_of_range(&listing.newest_name))?;
@@ -501,7 +501,7 @@ async fn read_partition(
         // All copies for one cluster get the same number, so that a late request cannot make the pointer look outdated.
         let own = Some(image.instance_id.clone());
         let is_copy = std::mem::replace(&mut candidate.manifest.restored_by, own.clone()) == own;
-        let sequence = if is_copy { listing.max_sequence } else { empty.sequence };
+        let sequence = if is_copy { listing.max_sequence } else { listing.next_sequence(0) };
         pointer = candidate.copy(&admin.client, &catalog, id, sequence).await?;
     }
     if candidate.missing > 0 {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::catalog::Catalog;
 use super::client::StoreClient;
-use super::listing::{Listing, NameLookup};
+use super::listing::{EMPTY_SEQUENCE_STEP, Listing, NameLookup};
 use super::manifest::{Checksum, Entry, MAX_MANIFEST_BYTES, Manifest};
 use super::names::{self, RoundId};
 use crate::io::LocalFuture;
@@ -36,9 +36,14 @@ impl Listing {
         self.max_sequence.max(current).saturating_add(SEQUENCE_GAP)
     }
 
+    /// Like [`Listing::next_sequence`], for a pointer without a manifest.
+    pub fn next_empty_sequence(&self, current: u64) -> u64 {
+        self.next_sequence(current).checked_next_multiple_of(EMPTY_SEQUENCE_STEP).unwrap_or(u64::MAX)
+    }
+
     /// Returns true if a round has written a manifest, so that records may have been evicted.
     pub fn has_had_manifest(&self) -> bool {
-        self.max_sequence > 1 || !self.manifests.is_empty()
+        self.has_later_round || !self.manifests.is_empty()
     }
 
     /// Returns the full name of the partition's object whose name ends in `name`.

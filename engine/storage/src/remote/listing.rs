@@ -18,6 +18,8 @@ use crate::log::PartitionId;
 const MAX_KEPT_NAMES: usize = 4_000;
 /// The number of manifests that a [`Listing`] knows. A partition has more than one only after failures.
 const MAX_MANIFESTS: usize = 64;
+/// A remote tier begins empty at a multiple of this sequence number, so the names show which round was its first.
+pub(super) const EMPTY_SEQUENCE_STEP: u64 = 1 << 32;
 
 /// A summary of the names of one partition's objects.
 pub struct Listing {
@@ -32,6 +34,8 @@ pub struct Listing {
     pub newest_name: String,
     /// True if an object has the sequence number that [`Listing::load`] was asked for.
     pub has_sequence: bool,
+    /// True if an object was written for a later commit than the first of an empty remote tier.
+    pub(super) has_later_round: bool,
     /// The sequence numbers and the last name components of the newest manifests.
     pub manifests: BTreeSet<(u64, String)>,
 }
@@ -51,6 +55,7 @@ impl Listing {
                 max_sequence: 0,
                 newest_name: String::new(),
                 has_sequence: false,
+                has_later_round: false,
                 manifests: BTreeSet::new(),
             };
             let mut after = Some(String::new());
@@ -70,6 +75,7 @@ impl Listing {
     fn note(&mut self, name: &str, wanted: Option<u64>) {
         let Some((sequence, is_manifest)) = names::parse(name) else { return };
         self.has_sequence |= Some(sequence) == wanted;
+        self.has_later_round |= sequence % EMPTY_SEQUENCE_STEP > 1;
         if sequence > self.max_sequence {
             self.max_sequence = sequence;
             name.clone_into(&mut self.newest_name);

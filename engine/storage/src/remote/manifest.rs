@@ -327,6 +327,7 @@ impl Manifest {
             max_timestamp: self.entries().map(|entry| entry.max_timestamp).fold(-1, i64::max),
             oldest,
             restored_end: 0,
+            replaced_end: 0,
             is_retention_paused: false,
         }
     }

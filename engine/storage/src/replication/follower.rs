@@ -127,7 +127,13 @@ impl Follower {
         if same_to < append.to {
             return accept(append, log);
         }
-        let matched = self.matched.map_or(append.to, |matched| matched.max(append.to));
+        self.on_matched(append, append.to, high_watermark);
+        Step::Done
+    }
+
+    /// Records that `append` has proved this log equal to the leader's up to the offset `end`.
+    pub(super) fn on_matched(&mut self, append: &Append, end: i64, high_watermark: &mut i64) {
+        let matched = self.matched.map_or(end, |matched| matched.max(end));
         self.matched = Some(matched);
         // Replication R17: adopt the leader's high watermark only as far as the logs match.
         *high_watermark = append.high_watermark.min(matched).max(*high_watermark);
@@ -135,7 +141,6 @@ impl Follower {
             // A new round: acknowledge again, because the leader may have missed the last acknowledgement.
             (self.round, self.acknowledged) = (append.round, None);
         }
-        Step::Done
     }
 
     /// Checks that the follower's log matches the leader's up to the offset where the leader's `append` request starts.

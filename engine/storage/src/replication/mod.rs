@@ -500,6 +500,17 @@ impl Replica {
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
+    /// Call this directly after [`Step::Append`], if the log has no space for the rest of `append`. The whole log matches
+    /// the leader's, so the effect is that of an append that ends with the log's last batch (replication R3: an append
+    /// may be resent from any batch boundary).
+    pub fn on_partial_append(&mut self, append: &Append, log: LogView<'_>) {
+        if let Role::Follower(follower) = &mut self.role
+            && log.start < log.end
+        {
+            follower.on_matched(append, log.end, &mut self.committed.high_watermark);
+        }
+    }
+
     /// Returns true if this replica follows a known leader and could be elected in its place. To be electable, it must
     /// be in the ISR or among the eligible leader replicas (ELR) in the latest metadata.
     pub fn is_electable_follower(&self) -> bool {

@@ -144,8 +144,9 @@ pub enum Reply {
     ///
     /// `None` if the replica is not ready to serve its copy.
     CopyRange(Option<Vec<Bytes>>),
-    /// The encoded log state, or `None` if this replica is not the leader in that epoch or no longer has the offset.
-    LogState(Option<Bytes>),
+    /// The encoded log state, and the present on the clock of its append times, in milliseconds since the Unix epoch.
+    /// `None` if this replica is not the leader in that epoch or no longer has the offset.
+    LogState(Option<(Bytes, i64)>),
     /// The leader may send the requested bytes.
     AcquireFollowerRate,
     /// One result per partition, in request order.

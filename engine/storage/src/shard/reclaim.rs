@@ -164,14 +164,10 @@ impl SpaceReclaimer {
         let is_failing = self.uploader.expedite(id);
         let log = &mut *shared.borrow_mut();
         // A replica that has yet to reach the remote end cannot evict. It resumes at this log's start instead (TS15).
-        if log_end < log.remote().end && self.context.accepts_log_starts() {
-            let evictable =
-                log.segments().iter().filter(|it| it.sealed && it.end_offset <= log.tiers().evictable_end());
-            let start = evictable.map(|segment| segment.end_offset).max();
-            if let Some(start) = start.filter(|start| *start > log.pending_start_offset()) {
-                log.advance_start(&self.context.journal, start);
-                self.store.dirty_logs.mark_dirty(&shared, log);
-            }
+        let start = log.tiers().evictable_end();
+        if log_end < log.remote().end && start > log.pending_start_offset() && self.context.accepts_log_starts() {
+            log.advance_start(&self.context.journal, start);
+            self.store.dirty_logs.mark_dirty(&shared, log);
         }
         if !log.tiers().may_upload() {
             return Some(log.remote().end);

@@ -40,8 +40,9 @@ const MAX_CHANGES_PER_REQUEST: usize = 4_096;
 
 /// Returns the offsets of a partition's remote tier in `image`.
 pub(super) fn remote_range(image: &MetadataImage, id: PartitionId) -> RemoteRange {
-    let RemotePointer { start, end, end_epoch, is_frozen, .. } = image.remote.pointer(id.topic_id, id.partition);
-    RemoteRange { start, end, end_epoch, is_frozen }
+    let RemotePointer { start, end, end_epoch, is_frozen, replaced_end, .. } =
+        image.remote.pointer(id.topic_id, id.partition);
+    RemoteRange { start, end, end_epoch, is_frozen, replaced_end }
 }
 
 async fn check_owner(client: Rc<StoreClient>, image: Arc<MetadataImage>) -> Result<(), StoreError> {
@@ -99,7 +100,7 @@ impl RemoteTier {
     pub(super) fn adoption_effect(&self, id: PartitionId, next: &RemotePointer) -> Option<AdoptionEffect> {
         let partitions = self.context.partitions.borrow();
         let log = partitions.get(&id).filter(|it| it.epoch_if_leader().is_some())?.log.borrow();
-        let range = RemoteRange { start: next.start, end: next.end, end_epoch: next.end_epoch, is_frozen: false };
+        let range = RemoteRange { start: next.start, end: next.end, end_epoch: next.end_epoch, ..Default::default() };
         Some(match log.tiers().conflict_with(range, i32::MAX) {
             Some(_) => AdoptionEffect::DiscardsLog(log.log_start_offset()..log.log_end_offset()),
             None if next.has_records() && next.end < log.log_start_offset() => {

@@ -9,7 +9,7 @@ use engine::io::sim::store::{Refusal, SimStore, StoreMethod};
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::node::MaxDisk;
 use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
-use engine::protocol::messages::produce::ProduceResponse;
+use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use engine::record::BatchBuilder;
 use testkit::TestRng;
 
@@ -88,12 +88,16 @@ impl Scenario<'_> {
     }
 
     fn produce(&self, partition: TopicPartition, records: u64) {
+        self.produce_with_acks(partition, records, -1);
+    }
+
+    fn produce_with_acks(&self, partition: TopicPartition, records: u64, acks: i16) {
         let sent = Rc::new(std::cell::Cell::new(0));
         self.client(partition).retry(async move |_, router, id| {
             while sent.get() < records {
                 let mut batch = BatchBuilder::new();
                 batch.append(router.io.wall_clock_ms(), None, Some(&[7; 65_000]), &[]);
-                let request = load::produce_request(id, batch.finish().into());
+                let request = ProduceRequest { acks, ..load::produce_request(id, batch.finish().into()) };
                 let reply = router.request(router.partition(id)?.leader, request, 11).await?;
                 if reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code != 0 {
                     return Err(ConnectionLost);
@@ -245,6 +249,42 @@ fn records_are_deleted_only_after_uploads_have_failed_for_a_while() {
         assert!(String::from_utf8_lossy(&status.expect("the broker responds")).contains("--max-disk"));
         it.cluster.world.run_for(ms(40_000));
         assert!(it.start_offset(OWN) > 0, "the limit is not enforced during an outage of the store");
+        assert_eq!(it.start_offset(OTHER), 0);
+    });
+}
+
+/// The leader's only segment ends with records that cannot be committed until the follower has evicted its own.
+#[test]
+fn a_full_follower_that_the_partition_needs_evicts_the_committed_records() {
+    run(&[2], |it| {
+        let follower = it.broker(2);
+        let limit = follower.max_disk.take();
+        it.client(OTHER).kill(follower);
+        follower.start(SHARDS as usize, false);
+        it.tier();
+        it.configure(OTHER, "min.insync.replicas", "2");
+        it.fill(OTHER, &[3, 2], 18 * MIB);
+        it.client(OTHER).kill(follower);
+        it.produce_with_acks(OTHER, 2, 1);
+        follower.max_disk.set(limit);
+        follower.start(SHARDS as usize, false);
+        it.produce(OTHER, 1);
+        assert_eq!(it.start_offset(OTHER), 0);
+    });
+}
+
+/// The follower reaches its limit in the middle of an append, while it is outside the ISR.
+#[test]
+fn a_needed_follower_catches_up_with_more_uncommitted_records_than_it_can_hold() {
+    run(&[2], |it| {
+        it.tier();
+        it.configure(OTHER, "min.insync.replicas", "2");
+        it.fill(OTHER, &[3, 2], MIB);
+        it.client(OTHER).kill(it.broker(2));
+        it.produce_with_acks(OTHER, 14 * MIB, 1);
+        it.client(OTHER).move_to(&[3, 2], 1);
+        it.broker(2).start(SHARDS as usize, false);
+        it.produce(OTHER, 1);
         assert_eq!(it.start_offset(OTHER), 0);
     });
 }

@@ -87,6 +87,16 @@ impl TestBroker {
         self.start();
     }
 
+    /// Copies the disk, runs `action`, and then restarts on the copy.
+    pub(crate) fn roll_back_after(&self, action: impl FnOnce()) {
+        self.0.world.crash(self.0.broker, CrashKind::Kill);
+        self.0.copy_disk();
+        self.start();
+        action();
+        self.0.restore_disk_copy();
+        self.lose_power();
+    }
+
     /// Advances the simulation by `duration`.
     pub(crate) fn run_for(&self, duration: Duration) {
         self.0.world.run_for(duration);

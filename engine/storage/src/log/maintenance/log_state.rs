@@ -15,7 +15,7 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
-use crate::log::recovery::append_times::AppendTimes;
+use crate::log::recovery::append_times::{AppendTimeIndex, AppendTimes, TimeSpan};
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::record::batch::batches;
 
@@ -82,6 +82,16 @@ impl LogState {
         }
     }
 
+    /// Converts the append times from another broker's clock, which showed `other_now_ms`, so that the records keep
+    /// their ages. `date_back` returns this broker's time for an age in milliseconds.
+    pub(crate) fn with_own_clock(self, other_now_ms: i64, date_back: impl Fn(u64) -> u32) -> LogState {
+        let mut index = AppendTimeIndex::new(self.append_times);
+        index.map_times(|second| {
+            date_back(TimeSpan { offset: 0, first_s: second, last_s: second }.age_ms(other_now_ms))
+        });
+        LogState { append_times: index.times().clone(), ..self }
+    }
+
     /// Iterates over the open transactions, as the producer id and the offsets of the first and the last record.
     pub(crate) fn open_transactions(&self) -> impl Iterator<Item = (i64, i64, i64)> {
         self.producers.open_transactions()
@@ -131,7 +141,6 @@ impl LogState {
     /// Returns a state below offset 100 and leader epoch 5 that has every kind of field, for fuzzing.
     pub fn sample() -> LogState {
         use crate::log::producers::aborted::RevokedTransaction;
-        use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
         let mut producers = ProducerStates::default();
         for (producer_id, offset) in [(7, 20), (8, 30)] {
             let mut batch = crate::record::BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
@@ -151,7 +160,7 @@ impl LogState {
         use crate::record::control::{EndTransactionMarker, end_transaction_marker};
         self.epochs.assign(epoch + 1, end);
         assert_eq!(self.epochs.end_of(epoch + 1, end), (epoch + 1, end));
-        crate::log::recovery::append_times::AppendTimeIndex::default().reset(&self.append_times, end);
+        AppendTimeIndex::default().reset(&self.append_times, end);
         let open: Vec<_> = self.open_transactions().collect();
         let mut producers = ProducerStates::restore(self.producers);
         for (offset, (producer_id, ..)) in (end..).zip(open) {

@@ -62,11 +62,13 @@ pub(crate) fn next_local_start(log: &mut Log, now_ms: Option<i64>) -> Option<i64
         Some(tiering) => start_offset_for(log, tiering.local_retention, log.tiers().evictable_end(), now_ms),
         None => retention_start_offset(log, now_ms),
     };
-    own.max(as_later_start(log, log.remote().start))
+    let replaced_end = log.remote().replaced_end.min(log.tiers().evictable_end());
+    own.max(as_later_start(log, log.remote().start.max(replaced_end)))
 }
 
-/// Returns the segments that are due for upload at `now_ms`, newest first. They are sealed, end by
-/// `Tiers::uploadable_end`, and the newest has passed the topic's copy lag or is expedited (TS8).
+/// Returns the segments that are due for upload at `now_ms`, newest first. They are sealed, and the newest has passed
+/// the topic's copy lag or is expedited. Only an expedited segment may reach beyond `Tiers::uploadable_end`, where its
+/// object must end (TS8).
 pub(crate) fn uploadable_segments(log: &Log, now_ms: i64) -> impl Iterator<Item = &Segment> {
     let copy_lag = log.config().tiering.filter(|tiering| !tiering.is_copy_disabled).map(|it| it.copy_lag);
     let (start, end) = (log.tiers().upload_start(), if copy_lag.is_some() { log.tiers().uploadable_end() } else { 0 });
@@ -78,7 +80,9 @@ pub(crate) fn uploadable_segments(log: &Log, now_ms: i64) -> impl Iterator<Item 
         let unit = RetentionUnit { bytes: size, received_ms: i64::from(received_s) * 1000, max_timestamp, end_offset };
         let is_expedited = segment.base_offset < log.expedited_end;
         let has_passed = |lag: Retention| is_expedited || lag.allows_deleting(&unit, bytes, Some(now_ms));
-        !(segment.sealed && end_offset <= end && copy_lag.is_some_and(has_passed))
+        // A full follower may have to evict the first part of the segment before the rest can be committed.
+        let is_part_needed = segment.base_offset.max(start) < end.min(log.expedited_end);
+        !(segment.sealed && (end_offset <= end || is_part_needed) && copy_lag.is_some_and(has_passed))
     })
 }
 

@@ -801,7 +801,7 @@ pub(crate) async fn end_of_corruption(io: &Io, log: &SharedLog, opened: &OpenSeg
 
 /// Returns the first local offset that clients see. The local start follows a deletion in a tiered log with a delay.
 fn search_start(log: &Log) -> i64 {
-    log.log_start_offset().max(log.earliest_offset())
+    log.tiers().local_read_start().max(log.earliest_offset())
 }
 
 /// Returns the greatest timestamp of the local records below `end_offset`, or `None` if there are none.

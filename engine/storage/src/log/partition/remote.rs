@@ -18,6 +18,8 @@ pub(crate) struct RemoteRange {
     pub end_epoch: i32,
     /// True if nothing may be evicted (TS25).
     pub is_frozen: bool,
+    /// The local records below this offset are not served, because the store may have others (TS25).
+    pub replaced_end: i64,
 }
 
 /// Why a log may not be led yet (TS16).
@@ -73,16 +75,22 @@ impl Tiers<'_> {
         start < end && self.log.log_start_offset() <= end
     }
 
+    /// Returns the offset from which clients get the local records. It exceeds the local start only until the records
+    /// that an adoption has replaced are evicted.
+    pub(crate) fn local_read_start(self) -> i64 {
+        self.log.log_start_offset().max(self.log.remote().replaced_end)
+    }
+
     /// Returns true if `offset` can be read only from the remote tier.
     pub(crate) fn is_remote(self, offset: i64) -> bool {
-        (self.log.earliest_offset()..self.log.log_start_offset()).contains(&offset)
+        (self.log.earliest_offset()..self.local_read_start()).contains(&offset)
     }
 
     /// Returns the offset up to which the local start may advance without losing a record (TS10).
     ///
     /// Equal leader epochs prove that the store has the same records as this log, however stale the metadata is.
     pub(crate) fn evictable_end(self) -> i64 {
-        let RemoteRange { start, end, end_epoch, is_frozen } = self.log.remote();
+        let RemoteRange { start, end, end_epoch, is_frozen, .. } = self.log.remote();
         let is_same = end <= self.log.committed_end() && self.log.leader_epochs().epoch_of(end - 1) == Some(end_epoch);
         if start < end && is_same && (!is_frozen || planted!(EvictsWhileFrozen)) { end } else { 0 }
     }

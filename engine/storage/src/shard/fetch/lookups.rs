@@ -162,7 +162,7 @@ impl Fetcher {
         let opened = &self.store.open_segments;
         loop {
             let start = log.borrow().earliest_offset();
-            let local_start = log.borrow().log_start_offset();
+            let local_start = log.borrow().tiers().local_read_start();
             let target = match timestamp {
                 MAX_TIMESTAMP => match reader::greatest_timestamp(io, log, opened, end).await {
                     Ok(local) => Ok(local.max(self.greatest_remote_timestamp(log, local).await?)),

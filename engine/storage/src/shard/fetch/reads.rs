@@ -244,14 +244,15 @@ impl Fetcher {
         }
     }
 
-    /// Returns the encoded log state for a follower that resumes at an offset (TS15).
-    pub(in crate::shard) async fn log_state(&self, request: LogStateRequest) -> Option<bytes::Bytes> {
+    /// Returns the encoded log state for a follower that resumes at an offset, and this broker's time (TS15).
+    pub(in crate::shard) async fn log_state(&self, request: LogStateRequest) -> Option<(bytes::Bytes, i64)> {
+        let now_ms = self.context.steady_clock.earliest_now_ms(&self.context.io);
         let LogStateRequest { id, leader_epoch, offset } = request;
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
         let is_valid = || self.context.leads_in(id) == Some(leader_epoch) && offset <= log.borrow().log_start_offset();
         is_valid().then_some(())?;
         if !log.borrow().tiers().has_remote_records() {
-            return Some(LogState::after_deletion(&mut log.borrow_mut(), offset).encode());
+            return Some((LogState::after_deletion(&mut log.borrow_mut(), offset).encode(), now_ms));
         }
         let state = LogState::at(&self.context.io, &self.store.open_segments, &log, offset).await;
         if let Err(error) = &state
@@ -259,7 +260,7 @@ impl Fetcher {
         {
             tracing::warn!(partition = %log.borrow().name, "cannot give a new follower the producer state: {error}");
         }
-        state.ok().filter(|_| is_valid()).map(|state| state.encode())
+        state.ok().filter(|_| is_valid()).map(|state| (state.encode(), now_ms))
     }
 
     pub(in crate::shard) fn epoch_end(&self, part: &EpochEnd) -> EpochEndResult {

@@ -107,7 +107,7 @@ impl Fetcher {
     /// Returns false if the pointer proves that no evicted record of `log` has a timestamp of at least `target`.
     pub(super) fn may_have_evicted(&self, log: &SharedLog, target: i64) -> bool {
         let log = log.borrow();
-        let local_start = log.log_start_offset();
+        let local_start = log.tiers().local_read_start();
         if log.earliest_offset() >= local_start {
             return false;
         }
@@ -119,7 +119,7 @@ impl Fetcher {
     fn pointer_for_search(&self, log: &SharedLog) -> Result<RemotePointer, ErrorCode> {
         let log = log.borrow();
         let pointer = self.remote.pointer(log.id);
-        let is_served = self.context.leads_in(log.id).is_some() && pointer.end >= log.log_start_offset();
+        let is_served = self.context.leads_in(log.id).is_some() && pointer.end >= log.tiers().local_read_start();
         is_served.then_some(pointer).ok_or(ErrorCode::NotLeaderOrFollower)
     }
 
@@ -137,7 +137,7 @@ impl Fetcher {
         }
         let id = log.borrow().id;
         let pointer = self.pointer_for_search(log)?;
-        let offsets = log.borrow().earliest_offset().max(pointer.start)..log.borrow().log_start_offset();
+        let offsets = log.borrow().earliest_offset().max(pointer.start)..log.borrow().tiers().local_read_start();
         self.remote.reader.find_by_time(id, &pointer, offsets, target).await.map_err(|_| ErrorCode::RequestTimedOut)
     }
 

@@ -173,6 +173,15 @@ impl Shard {
                 };
                 let next = self.append_from_leader(partition, (from, received_s), append, chunks);
                 adopt_append_times(&self.context, &self.housekeeper, &partition.log, append, received_s);
+                // A tiered log frees space by eviction, for which its records must be committed first (TS11).
+                if !matches!(next, NextStep::Again)
+                    && partition.log.borrow().is_tiered()
+                    && !partition.log.borrow().is_broken()
+                    && let Some(replicated) = &mut partition.replicated
+                {
+                    replicated.replica.on_partial_append(append, view(&partition.log.borrow()));
+                    self.propagate_replica_state(partition);
+                }
                 next
             }
             (None, NextStep::Done) => self.follow_log_start(partition, append),

@@ -124,7 +124,10 @@ impl Shard {
                 };
                 let reply = or(reply, self.remote.applied.wait_until(is_deposed));
                 let state = match self.within_state_timeout(reply).await.flatten() {
-                    Some(Reply::LogState(bytes)) => bytes.and_then(|bytes| LogState::decode(&bytes)),
+                    Some(Reply::LogState(Some((bytes, leader_now_ms)))) => {
+                        let date_back = |age_ms| self.context.steady_clock.date_back(&self.context.io, age_ms);
+                        LogState::decode(&bytes).map(|state| state.with_own_clock(leader_now_ms, date_back))
+                    }
                     _ => None,
                 };
                 // The leader has changed or has evicted more. Its next append says where to resume.

@@ -73,7 +73,7 @@ pub(super) enum RpcResponse {
     ShareInvalidate,
     CopyRange(Vec<Bytes>),
     ReclaimSpace(Vec<Option<i64>>),
-    LogState(Option<Bytes>),
+    LogState(Option<(Bytes, i64)>),
     ListOffsets(Vec<ListedOffset>),
     AcquireFollowerRate,
     Lag(Vec<Result<PartitionLag, ErrorCode>>),

@@ -274,7 +274,7 @@ impl Leadership {
     }
 
     /// Returns the segments that are due for upload and not wholly uploaded (TS8). A segment that compaction has
-    /// emptied is left to the object of the next one.
+    /// emptied is left to the object of the next one. The last segment is cut at the last stable offset.
     fn segments_to_upload(&self) -> Vec<Segment> {
         let (log, mut bytes) = (self.log.borrow(), 0);
         let newest =
@@ -286,7 +286,8 @@ impl Leadership {
             bytes += segment.size;
             has_space && segment.sealed && segment.end_offset <= end
         };
-        waiting.take_while(fits).take(MAX_ROUND_OBJECTS).cloned().collect()
+        let cut = |it: &Segment| Segment { end_offset: it.end_offset.min(log.tiers().uploadable_end()), ..it.clone() };
+        waiting.take_while(fits).take(MAX_ROUND_OBJECTS).map(cut).collect()
     }
 
     /// Writes the object from `from` to the end of `segment`, and returns it with the log state at its end. If

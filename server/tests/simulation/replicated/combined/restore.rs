@@ -7,7 +7,7 @@ use engine::node::remote_admin::{AdoptionPlan, ManifestChoice, RemoteRequest};
 use engine::shard::message::PartitionId;
 
 use super::operator;
-use super::topics::QUEUE;
+use super::topics::{QUEUE, SCRATCH};
 use super::workload::{Workload, require, retry};
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
@@ -28,7 +28,8 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     for topic in image.topics.values().filter(|topic| !topic.name.starts_with('_')) {
         let counts = topic.partitions.iter().map(|partition| partition.replicas.len());
         workload.replica_counts.borrow_mut().entry(topic.name.clone()).or_default().extend(counts);
-        for partition in (0..topic.partitions.len() as i32).filter(|_| workload.generation > 1) {
+        for partition in (0..topic.partitions.len() as i32).filter(|_| workload.generation > 1 && topic.name == SCRATCH)
+        {
             let pointer = image.remote.pointer(topic.id, partition);
             if pointer.is_frozen && pointer.end == 0 {
                 retry(&mut router, async |router| adopt_nothing(router, &topic.name, partition).await).await;
@@ -44,7 +45,7 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     }
 }
 
-/// Follows the restore's advice for a partition whose first round in a restored cluster has left objects but no manifest.
+/// Follows the restore's advice for a partition that has objects but no manifest after its tiering was switched off.
 /// A restore cannot tell that from a lost manifest, so it freezes the partition.
 async fn adopt_nothing(router: &mut Router, topic: &str, partition: i32) -> Result<(), ConnectionLost> {
     router.refresh().await?;

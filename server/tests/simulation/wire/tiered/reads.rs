@@ -1,6 +1,7 @@
 //! A consumer gets its evicted records however seldom it fetches (TS19).
 
 use engine::io::sim::store::{StoreMethod, StoreMode};
+use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::fetch::FetchRequest;
 
@@ -93,4 +94,32 @@ fn a_slow_consumer_learns_that_the_store_refuses_its_records() {
     tiered.store.set_refusal(None);
     tiered.broker.run_for(secs(20));
     assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: Some(3) });
+}
+
+/// TS25: the rolled-back log has the store's leader epoch, but one batch in place of the store's two.
+#[test]
+fn adopted_records_replace_the_local_ones_at_once() {
+    let tiered = Tiered::new();
+    let id = tiered.create("t", 1, EVICTED);
+    tiered.produce("t", 0, &[1], 10);
+    tiered.await_eviction("t", 1);
+    tiered.broker.roll_back_after(|| {
+        for end in [3, 5] {
+            tiered.produce("t", 0, &[2; 2], 10);
+            tiered.await_eviction("t", end);
+        }
+    });
+    tiered.await_that(10, "the freeze", || tiered.broker.remote_status()["partitions"][0]["is_frozen"] == true);
+    tiered.configure("t", "local.retention.ms", "-2");
+    tiered.produce("t", 0, &[3; 6], 10);
+    tiered.broker.on_core(async move |core| {
+        let sequence = core.image().remote.pointer(id, 0).sequence;
+        let adopt = RemoteRequest::Adopt("t".into(), 0, ManifestChoice::Newest, sequence);
+        RemoteAdmin::new(&core).serve(adopt).await.expect("the manifest is adopted");
+    });
+    let ends = || [1, 3, 5].map(|offset| tiered.fetch(fetch_request(&[("t", 0, offset)])).0[0].end);
+    assert_eq!(ends(), [3, 5, 7].map(Some));
+    tiered.configure("t", "local.retention.ms", "500");
+    tiered.await_eviction("t", 7);
+    assert_eq!(ends(), [3, 5, 7].map(Some));
 }

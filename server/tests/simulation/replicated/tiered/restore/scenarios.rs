@@ -140,16 +140,21 @@ impl Site {
         self.wait(1);
     }
 
-    /// Appends records, and waits until they are evicted.
-    fn upload(&self, topic: Topic, count: usize) {
-        let end = self.retry(async move |router| {
+    /// Appends records, and returns the log end offset.
+    fn append(&self, topic: Topic, count: usize) -> i64 {
+        self.retry(async move |router| {
             let batch = load::batch_of(&router.io, &vec![(0, Some(0)); count], (-1, -1, -1), false);
             let leader = router.partition((topic, 0))?.leader;
             let reply = router.request(leader, load::produce_request((topic, 0), batch), 11).await?;
             let response: ProduceResponse<'_> = reply.message();
             let appended = &response.responses[0].partition_responses[0];
             accepted(appended.error_code).map(|()| appended.base_offset + count as i64)
-        });
+        })
+    }
+
+    /// Appends records, and waits until they are evicted.
+    fn upload(&self, topic: Topic, count: usize) {
+        let end = self.append(topic, count);
         self.retry(async move |router| {
             (load::list_offset(router, (topic, 0), -4, 0).await? == end).then_some(()).ok_or(ConnectionLost)
         });
@@ -385,4 +390,24 @@ fn restored_defaults_spare_the_topics_and_the_configs_of_the_new_cluster() {
     assert_eq!(site.offsets(Kept), 0..9);
     let configs = site.cluster.on_core(async |core| core.image().cluster_configs.clone());
     assert_eq!((&*configs["log.retention.ms"], &*configs["log.retention.bytes"]), ("2000", "-1"));
+}
+
+#[test]
+fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
+    let site = Site::new([&[]; 3]);
+    site.create(Kept, &[]);
+    for _ in 0..2 {
+        site.refuse(StoreMethod::Put, "manifest.");
+        site.append(Kept, 9);
+        site.wait(5);
+        assert!(site.store.with_objects(site.cluster.world.now(), |all| all.keys().any(|it| it.ends_with(".index"))));
+        site.lose([&[]; 3]);
+        assert_eq!(site.run_command().problems, [""; 0]);
+    }
+    site.upload(Kept, 1);
+    site.upload(Kept, 1);
+    site.wait(3);
+    site.lose([&[]; 3]);
+    site.store.with_objects(site.cluster.world.now(), |all| all.retain(|name, _| !name.contains("manifest.")));
+    assert!(site.run_command().problems.concat().contains("the manifest is lost"));
 }

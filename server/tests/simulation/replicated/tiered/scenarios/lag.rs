@@ -69,15 +69,15 @@ fn evicted_markers_and_aborted_records_have_no_age() {
     });
 }
 
-#[test]
-fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
+/// Makes broker 3, whose clock is ahead, the leader after `replicas` have evicted some records.
+fn lead_with_clock_ahead(replicas: &'static [i32]) {
     with_idle(1, Topic::Kept, |client, _, nemesis| {
         let world = &client.cluster.world;
         client.kill(client.broker(3));
         world.jump_wall_clock(client.broker(3).broker, 1_800_000);
         client.broker(3).set_setting("log.retention.check.interval.ms", Some("500"));
         nemesis.start_all();
-        client.move_to(&[2, 3], 2);
+        client.move_to(replicas, replicas.len());
         client.set_config(TOPIC_RESOURCE, "kept", "retention.ms", "1200000");
         client.produce(records(0..5));
         client.wait_for_eviction(5);
@@ -85,4 +85,14 @@ fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
         world.run_for(ms(10_000));
         assert_eq!(client.offset(LOG_START), 0, "the records are only seconds old");
     });
+}
+
+#[test]
+fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
+    lead_with_clock_ahead(&[2, 3]);
+}
+
+#[test]
+fn new_replica_whose_clock_is_ahead_keeps_evicted_records() {
+    lead_with_clock_ahead(&[2]);
 }

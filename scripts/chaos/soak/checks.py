@@ -71,7 +71,8 @@ class Results:
 
 def trend(results, name, column, factor, slack):
     """Compares the medians of the calm samples in the second and the last quarter. The first quarter is the warm-up."""
-    seconds = results.options.seconds
+    # An aborted run has shorter quarters.
+    seconds = min(results.options.seconds, results.seconds)
     calm = [row for row in results.samples if row["calm"] and column in row]
     early, late = ([row[column] for row in calm if row["seconds"] * 4 // seconds == quarter] for quarter in (1, 3))
     is_judged = seconds >= MIN_TREND_S

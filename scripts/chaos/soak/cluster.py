@@ -9,7 +9,7 @@ import time
 import urllib.request
 
 from brokers import TIMEOUT_S, Broker, Failure, wait_until
-from network import CLIENTS, CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, Network, address, bootstrap, http_url
+from network import CLIENTS, CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, WITH_PARENT, Network, address, bootstrap, http_url
 
 MEMORY_MIB = 256
 S3_PORT = 9000
@@ -91,6 +91,7 @@ class Cluster:
         return (self.work / f"tls/client-{user}.properties").read_text() + f"\nbootstrap.servers={bootstrap()}\n"
 
     def start(self, name, command, **variables):
+        command = [*WITH_PARENT, *command]
         process = Process(command, self.work / f"logs/{name}.log", env=os.environ | variables, cwd=self.work)
         self.processes.append(self.cleanup.enter_context(process))
         return process

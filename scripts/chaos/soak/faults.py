@@ -39,7 +39,7 @@ class Faults:
         self.rng = random.Random(options.seed)
         self.restartable = peers(options.long_lived)
 
-    def run(self):
+    def run(self, after_recovery):
         """Injects all faults in a random order, again and again, until the time is up."""
         faults = [self.kill_node, self.kill_majority, self.pause_node, self.isolate_node, self.cut_from_peers]
         faults += [self.cut_one_way, self.rolling_restart, self.rebalance]
@@ -51,6 +51,7 @@ class Faults:
                     return
                 fault()
                 self.recover()
+                after_recovery()
 
     def finale(self):
         self.kill_nodes(NODES)

@@ -98,7 +98,9 @@ class Load:
         self.clients = [cluster.start(name, command, **variables) for name, command in commands.items()]
         self.read_bytes = dict.fromkeys(self.clients, 0)
         # A killed application leaves its copy of RocksDB in the temporary directory.
-        streams = [*JAVA, f"-Djava.io.tmpdir={cluster.work}", "-Dapplication.config=streams.properties", "WordCount"]
+        temporary = cluster.work / "tmp"
+        temporary.mkdir()
+        streams = [*JAVA, f"-Djava.io.tmpdir={temporary}", "-Dapplication.config=streams.properties", "WordCount"]
         self.streams = cluster.start("streams", [*streams, "run", bootstrap(), cluster.data("streams")])
 
     def reports(self):

@@ -145,8 +145,13 @@ class Monitor:
                 row |= {f"{name}_{node}": value for name, value in values.items()}
         row["disk_mib_store"] = size_mib(self.cluster.data("store"))
         row["disk_mib_logs"] = size_mib(self.cluster.work / "logs")
-        row["disk_gb"] = sum(it for name, it in row.items() if name.startswith("disk_mib")) * 2**20 / 1e9
+        measured = sum(it for name, it in row.items() if name.startswith("disk_mib"))
+        row["disk_gb"] = (measured + self.other_mib()) * 2**20 / 1e9
         return row
+
+    def other_mib(self):
+        """Returns the disk use of the Streams application and of the temporary files."""
+        return size_mib(self.cluster.data("streams")) + size_mib(self.cluster.work / "tmp")
 
     def sample_node(self, node):
         broker = self.cluster.nodes[node]

@@ -14,6 +14,8 @@ CLIENTS = 100
 KAFKA_PORT = 9092
 CLUSTER_PORT = 9093
 HTTP_PORT = 9644
+# A command after these words ends with the thread that started it, even if the soak itself gets SIGKILL.
+WITH_PARENT = ["setpriv", "--pdeathsig=KILL"]
 
 
 def address(host):
@@ -41,7 +43,7 @@ class Network:
             self.add(node, cleanup)
 
     def add(self, node, cleanup):
-        holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
+        holder = subprocess.Popen([*WITH_PARENT, "unshare", "--net", "sleep", "infinity"])
         cleanup.callback(holder.kill)
         self.namespaces[node] = f"/proc/{holder.pid}/ns/net"
         wait_until("a new namespace", lambda: not os.path.samefile(self.namespaces[node], self.namespaces[CLIENTS]))

@@ -1,13 +1,15 @@
 """Writes the report of a run: README.md, the samples and the faults as CSV, and the plots as SVG."""
 
+import copy
 import csv
 import math
 import os
 import platform
 import time
 
+import checks
 import matplotlib
-from checks import FAULT_KINDS, MAX_STALL_S, tally
+from checks import FAULT_KINDS, MAX_STALL_S
 from cluster import MEMORY_MIB
 from matplotlib.figure import Figure
 from monitor import SETTLE_S
@@ -15,6 +17,7 @@ from network import MIRROR, NODES
 
 # The Okabe-Ito palette, which colour-blind readers can distinguish.
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00")
+INTERIM_INTERVAL_S = 300
 matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "corelog", "font.size": 9})
 
 
@@ -90,6 +93,20 @@ def cell(text):
     return " ".join(text.replace("|", "/").split())
 
 
+def write_interim(out, results, now_s):
+    """Writes a failing report if the last one is old. This report remains if the soak or its machine is killed."""
+    readme = out / "README.md"
+    if readme.exists() and time.time() - readme.stat().st_mtime < INTERIM_INTERVAL_S:
+        return
+    interim = copy.copy(results)
+    interim.seconds = now_s
+    # The monitor keeps adding samples.
+    interim.samples = list(results.samples)
+    interim.failures = [*results.failures, "this is an interim report: the run had not ended"]
+    interim.cpus = sum(row["soak_cpus"] for row in interim.samples) / max(1, len(interim.samples))
+    write(out, interim, checks.verdicts(interim))
+
+
 def write(out, results, verdicts):
     options = results.options
     write_csv(out / "samples.csv", results.samples)
@@ -100,7 +117,7 @@ def write(out, results, verdicts):
     (out / "README.md").write_text(f"""\
 # Soak of {time.strftime("%F")}
 
-**{tally(verdicts)}**, in {results.seconds / 60:.0f} minutes with {len(results.faults)} faults.
+**{checks.tally(verdicts)}**, in {results.seconds / 60:.0f} minutes with {len(results.faults)} faults.
 
 ```sh
 SEED={options.seed} LOAD={options.load:g} GAP_SECONDS={options.gap_s:g} scripts/chaos/soak.sh {options.seconds / 3600:g}

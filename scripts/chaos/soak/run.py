@@ -6,6 +6,7 @@ import hashlib
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import checks
 import report
-from brokers import eventually, exit_on_sigterm
+from brokers import eventually
 from cluster import MIRROR_NAME, Cluster
 from faults import Faults
 from load import Load
@@ -25,6 +26,7 @@ from network import MIRROR, NODES
 
 # The mirror stays connected after the clients have ended.
 MAX_REMAINING_CONNECTIONS = 10
+STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
 @dataclass
@@ -94,7 +96,20 @@ def audit(cluster, audits):
     audits["no panic"] = ", ".join(panicked)
 
 
-def soak(work, results):
+def handle_stop_signals(handler):
+    for it in STOP_SIGNALS:
+        # A signal that `nohup` has disabled stays disabled.
+        if signal.getsignal(it) != signal.SIG_IGN:
+            signal.signal(it, handler)
+
+
+def abort(number, _frame):
+    """Ends the run. A further signal must not interrupt the cleanup or the report."""
+    handle_stop_signals(signal.SIG_IGN)
+    sys.exit(signal.Signals(number).name)
+
+
+def soak(work, out, results):
     (work / "logs").mkdir()
     binary = install_binary(work)
     results.build = describe(binary)
@@ -104,7 +119,8 @@ def soak(work, results):
         with Monitor(cluster, load, results) as monitor:
             faults = Faults(cluster, load.streams, monitor, results.options)
             monitor.wait_for_progress(0)
-            faults.run()
+            # The samples after a recovery are not calm, so the plotting does not affect the trends.
+            faults.run(after_recovery=lambda: report.write_interim(out, results, monitor.now()))
             faults.finale()
             monitor.wait_for_progress(max(monitor.now(), results.options.retention_s))
         monitor.say("stop the producers, and verify the remaining records")
@@ -132,17 +148,21 @@ def main():
     results = checks.Results(options)
     began = time.monotonic()
     cpu_before_s = sum(os.times()[:4])
+    trace = ""
     try:
-        soak(work, results)
+        soak(work, out, results)
     except BaseException as error:  # An interrupted run gets a report too.
-        traceback.print_exc()
+        trace = traceback.format_exc()
         results.failures.append(f"the run was aborted: {error!r}".replace(str(work), "."))
+    handle_stop_signals(signal.SIG_IGN)
     results.cpus = (sum(os.times()[:4]) - cpu_before_s) / (time.monotonic() - began)
 
     verdicts = checks.verdicts(results)
+    # The report comes first, because printing fails if the terminal or the pipe is gone.
+    report.write(out, results, verdicts)
+    print(trace, end="", file=sys.stderr)
     for it in verdicts:
         print(f"{it.result:10}  {it.name}: {it.details}")
-    report.write(out, results, verdicts)
     print(f"the report is in {out}")
     has_failed = any(it.passed is False for it in verdicts)
     if has_failed:
@@ -154,5 +174,5 @@ def main():
 
 
 if __name__ == "__main__":
-    exit_on_sigterm()
+    handle_stop_signals(abort)
     sys.exit(main())

@@ -50,6 +50,9 @@ class Clients(unittest.TestCase):
         self.check(lambda it: sequence.verify([1], 0, 1, it), value, value[:-1] + b"!", None)
         message = Mock(offset=lambda: 5, latency=lambda: 0)
         self.check(lambda it: sequence.acknowledged(*it, message), (5, None), (4, None), (5, "an error"))
+        sequence.sent = [6]
+        inferred = Mock(offset=lambda: None, partition=lambda: 0, latency=lambda: 0)
+        self.check(lambda number: sequence.acknowledged(number, None, inferred), 4, 5)
 
     def test_compaction(self):
         table = compaction.Table()
@@ -61,6 +64,7 @@ class Clients(unittest.TestCase):
     def test_transactions(self):
         lost, repeated, torn = (HISTORY.replace("10 1 12", it) for it in ("10", "10 1 12 2 12", "10\nhidden 1 0 1 12"))
         self.check(transactions.check_history, HISTORY, lost, repeated, torn, HISTORY.replace("commit", "abort"))
+        self.check(lambda it: transactions.check_history(it.replace("placed 12 1\n", "")), HISTORY, lost, repeated)
         records = [(0, 2), (1, 1), (2, 4)]
         self.check(lambda it: transactions.verify_reads(it, records), records, records[1:], records * 2)
         self.check(lambda it: transactions.verify_reads(it, it), records, [(0, 4), (1, 2)])
@@ -141,6 +145,11 @@ class Rules(unittest.TestCase):
         results.audits = checks.Results(results.options).audits
         results.faults.pop()
         self.expect(results, "clients and nodes", *checks.AUDITS, "faults")
+
+    def test_trends_of_aborted_run(self):
+        results = clean_results()
+        results.options.seconds *= 2
+        self.assertEqual({it.passed for it in checks.trends(results)}, {True})
 
     def test_unreleased_descriptors(self):
         self.assertFalse(unreleased(2, 0))

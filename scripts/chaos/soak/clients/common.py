@@ -153,7 +153,10 @@ class Sequence:
     def acknowledged(self, number, error, message):
         record = f"record {number} of {self.topic}-{message.partition()}"
         require(not error, f"{record} was rejected: {error}")
-        require(message.offset() == number, f"{record} was acknowledged at offset {message.offset()}")
+        # librdkafka infers a record's success from that of a later record, for example at a new leader, and then has
+        # no offset. The consumer still verifies the offset.
+        is_inferred = message.offset() is None and number + 1 < self.sent[message.partition()]
+        require(is_inferred or message.offset() == number, f"{record} was acknowledged at offset {message.offset()}")
         self.latencies_ms.append(round(message.latency() * 1000, 1))
 
     def write(self, per_second, codec="none", reports_latency=False):

@@ -86,7 +86,8 @@ class Round:
             time.sleep(rng.uniform(0, 1) / LOAD)
 
     def placed(self, number, error, message):
-        if not error:
+        # A record has no offset if librdkafka has inferred its success from that of a later record.
+        if not error and message.offset() is not None:
             self.log("placed", number, message.offset())
 
     def transact(self, producer, writer, rng, numbers):

@@ -17,7 +17,6 @@ import org.apache.kafka.common.serialization.StringSerializer;
 final class Clients {
     static final int PARTITIONS = 4;
     static final Duration POLL = Duration.ofMillis(500);
-    private static final int MEMBERS = 2;
     private static final Map<String, AtomicLongArray> PROGRESS = new ConcurrentHashMap<>();
     private static final List<Thread> THREADS = new ArrayList<>();
 
@@ -42,14 +41,14 @@ final class Clients {
         var seeds = new Random(Long.parseLong(System.getenv("SEED")));
         var groups = List.of(new ConsumerGroup("classic", jobs), new ConsumerGroup("consumer", jobs), new ShareGroup(jobs));
         for (Group group : groups) {
-            for (int member = 0; member < MEMBERS; member++) {
-                var random = new Random(seeds.nextLong());
-                spawn(() -> {
-                    while (!group.isDone()) {
-                        group.runMember(System.nanoTime() + Duration.ofSeconds(random.nextInt(20, 120)).toNanos());
-                    }
-                });
-            }
+            // One member stays for the whole run, because the replacement of a stuck member would hide its stall.
+            spawn(() -> group.runMember(Long.MAX_VALUE));
+            var random = new Random(seeds.nextLong());
+            spawn(() -> {
+                while (!group.isDone()) {
+                    group.runMember(System.nanoTime() + Duration.ofSeconds(random.nextInt(20, 120)).toNanos());
+                }
+            });
         }
         for (boolean isRunning = true; isRunning; ) {
             Thread.sleep(2000);

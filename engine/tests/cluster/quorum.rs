@@ -162,6 +162,15 @@ impl Cluster {
         result.map_err(|api_error| api_error.error)
     }
 
+    /// Copies the files of node `id` to the directory `/copy`.
+    fn copy_disk(&self, id: usize) {
+        let machine = self.nodes[id].machine;
+        for (path, _) in self.world.files(machine) {
+            let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all files are under /a"));
+            self.world.put_file(machine, &copy, &self.world.file_content(machine, &path).expect("the file exists"));
+        }
+    }
+
     fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
         self.nodes.iter().enumerate().filter(|(_, node)| self.world.is_running(node.machine))
     }
@@ -514,15 +523,7 @@ fn an_older_copy_of_a_disk_has_no_vote() {
         let mut cluster = Cluster::healthy(seed);
         let active = cluster.active().expect("a healthy cluster has an active controller");
         let (copied, behind) = if seed < 2 { (active, (active + 1) % 3) } else { ((active + 1) % 3, (active + 2) % 3) };
-        let machine = cluster.nodes[copied].machine;
-        for (path, _) in cluster.world.files(machine) {
-            let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all files are under /a"));
-            cluster.world.put_file(
-                machine,
-                &copy,
-                &cluster.world.file_content(machine, &path).expect("the file exists"),
-            );
-        }
+        cluster.copy_disk(copied);
         cluster.request_topic_and_ids(active, 1);
         cluster.run_for(ms(6_000));
         cluster.world.crash(cluster.nodes[behind].machine, CrashKind::PowerLoss);
@@ -541,6 +542,64 @@ fn an_older_copy_of_a_disk_has_no_vote() {
             &cluster.nodes[cluster.active().expect("a controller is active")].member.image(),
         );
     }
+}
+
+/// Starts three nodes, of which only node 0 votes, and copies its disk.
+fn with_copy_of_sole_voter(seed: u64) -> Cluster {
+    let mut cluster = Cluster { listed: 1, ..Cluster::new(seed, 3, Faults::none()) };
+    (0..3).for_each(|id| cluster.start(id));
+    cluster.wait_for("a cluster", ms(3_000), Cluster::is_healthy);
+    cluster.run_for(ms(1_000));
+    cluster.copy_disk(0);
+    cluster.nodes[0].directory = "/copy".to_owned();
+    cluster
+}
+
+/// If the copy knows no other voter, it elects itself, and its log outgrows theirs before they reach it.
+#[test]
+fn a_copy_from_the_time_as_sole_voter_has_no_vote() {
+    for (seed, listed) in [(1, 1), (2, 1), (3, 3), (4, 3)] {
+        let mut cluster = with_copy_of_sole_voter(seed);
+        assert_eq!([1, 2].map(|id| cluster.toggle_voter(0, id)), [Ok(()); 2]);
+        let machine = cluster.nodes[0].machine;
+        cluster.world.crash(machine, CrashKind::Kill);
+        cluster.run_for(ms(5_000));
+        cluster.listed = listed;
+        cluster.start(0);
+        if listed == 1 {
+            (1..3).for_each(|id| cluster.world.block_link(cluster.nodes[id].machine, machine));
+            for _ in 0..40 {
+                cluster.world.run_for(ms(50));
+                cluster.send(0, ControllerRequest::AllocateProducerIds { count: 1 });
+            }
+            assert!(cluster.nodes[0].member.image().offset > cluster.nodes[1].member.image().offset);
+            cluster.world.heal();
+        }
+        cluster.world.run_until(ms(15_000), || {
+            assert!(listed == 1 || !cluster.nodes[0].member.is_active(), "the copy leads a second quorum");
+            cluster.nodes[0].error.borrow().is_some()
+        });
+        let errors = Vec::from_iter(cluster.nodes.iter().map(|node| node.error.take()));
+        assert!(matches!(&errors[..], [Some(error), None, None] if error.contains("older copy")), "{errors:?}");
+        if cluster.world.is_running(machine) {
+            cluster.world.crash(machine, CrashKind::Kill);
+        }
+        cluster.listed = 3;
+        cluster.start(0);
+        cluster.run_for(ms(3_000));
+        cluster.wait_for("the node to rejoin as a broker", ms(5_000), Cluster::is_healthy);
+        assert_eq!([cluster.toggle_voter(1, 0), cluster.toggle_voter(1, 0)], [Ok(()); 2]);
+    }
+}
+
+#[test]
+fn a_copy_of_the_sole_voter_keeps_its_vote_although_brokers_are_ahead() {
+    let mut cluster = with_copy_of_sole_voter(1);
+    (0..20).for_each(|_| drop(cluster.reply(0, ControllerRequest::AllocateProducerIds { count: 1 })));
+    cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
+    cluster.start(0);
+    cluster.world.run_for(ms(3_000));
+    assert_eq!((cluster.active(), cluster.nodes[0].error.take()), (Some(0), None));
 }
 
 #[test]

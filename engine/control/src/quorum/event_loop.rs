@@ -249,8 +249,16 @@ impl<'a> EventLoop<'a> {
     /// Runs the event loop of a cluster's node after bootstrap. Returns only on a fatal error.
     pub(super) async fn run(&mut self, log: RaftLog) -> io::Result<()> {
         let (io, began) = (self.io, self.io.now());
+        let last_at_start = log.persistent().last_index();
         let mut components = self.replay(log).await?;
+        let mut has_stayed_sole = components.voter.is_sole();
+        let knows_others = self.config.controllers.len() > 1 || self.config.bootstrap_servers.len() > 1;
+        if has_stayed_sole && knows_others && last_at_start > 0 {
+            // The disk may be a copy from before the others became voters. Let them connect before the election.
+            io.sleep(SOLE_BOOTSTRAP_DELAY).await;
+        }
         loop {
+            has_stayed_sole &= components.voter.is_sole();
             let seen = self.member.notify.generation();
             let offset_before = components.active.image().offset;
             self.member.iteration_started.set(io.now());
@@ -264,7 +272,18 @@ impl<'a> EventLoop<'a> {
                         if let Event::Message(_, Message::Raft(RaftMessage(message), stored), _) = &event
                             && let Some(lost) = components.voter.lost_entry(message, *stored)
                         {
-                            return self.on_restored_disk(components.voter.log(), lost).await;
+                            let log = components.voter.log();
+                            let last = log.persistent().last_index();
+                            return self.on_restored_disk(log, lost, last).await;
+                        }
+                        // The only voter has every committed entry, and has given no other node a vote since its start.
+                        // Its present log proves nothing, because it appends without asking any other node.
+                        if let Event::Message(from, message, _) = &event
+                            && has_stayed_sole
+                            && from.node_id != self.identity.node_id
+                            && let Some(lost) = message.committed_at_voter().filter(|index| *index > last_at_start)
+                        {
+                            return self.on_restored_disk(components.voter.log(), lost, last_at_start).await;
                         }
                         self.handle_event(event, &mut components)?
                     }
@@ -433,17 +452,18 @@ impl<'a> EventLoop<'a> {
     }
 
     /// Handles the discovery that this voter's disk was restored from an older copy. Gives up its place as a Raft
-    /// voter, and returns the error with which the node must exit. `lost` is the index of an entry that it acknowledged
-    /// but no longer has.
+    /// voter, and returns the error with which the node must exit. `lost` is the index of an entry that it must have,
+    /// and `last` is the copy's last index.
     ///
     /// A voter that has forgotten entries and votes could help elect a leader that is missing committed entries.
-    async fn on_restored_disk(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
-        let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
+    async fn on_restored_disk(&self, log: &mut RaftLog, lost: u64, last: u64) -> io::Result<()> {
+        let node_id = self.identity.node_id;
         log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
         Err(io::Error::other(format!(
-            "this controller had acknowledged entry {lost} of the metadata log, but its log ends at entry {last}, \
+            "this controller must have entry {lost} of the metadata log, but its log ended at entry {last}, \
              so the data directory is an older copy. The node has lost its vote in the controller quorum; start \
-             with the original directory, or restart with this one and run `corelog cluster replace-disk {node_id}`"
+             with the original directory, or restart with this one and all voters in --controllers, and run \
+             `corelog cluster replace-disk {node_id}`"
         )))
     }
 

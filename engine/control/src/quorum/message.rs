@@ -79,6 +79,19 @@ variants!(Message {
     14 => Load(number, report),
 });
 
+impl Message {
+    /// Returns a log index that the sender knows to be committed, if the message shows that the sender is a voter.
+    pub(super) fn committed_at_voter(&self) -> Option<u64> {
+        match self {
+            Message::Raft(RaftMessage(message), stored) => Some(message.commit.max(*stored)),
+            Message::NodeHeartbeat(heartbeat) if heartbeat.has_vote => heartbeat.applied.try_into().ok(),
+            Message::Entries(first, entries) => first.saturating_add(entries.len() as u64).checked_sub(1),
+            Message::Snapshot(part) => Some(part.index),
+            _ => None,
+        }
+    }
+}
+
 impl PeerMessage for Message {
     fn class(&self) -> TrafficClass {
         match self {

@@ -21,7 +21,7 @@ use crate::protocol::Uuid;
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 /// The advice for a backup from the time when the node was the only voter. Such a node elects itself without asking others.
 const OUTGROWN: &str = "If the cluster has gained voters since this copy was made, do not start the node on it, because \
-                        it would lead a second quorum; start it on an empty directory with all voters in \
+                        it could lead a second quorum; start it on an empty directory with all voters in \
                         --controllers, and run `corelog cluster replace-disk`";
 
 /// A stopped node from whose metadata the quorum can be rebuilt after a majority of voters is lost permanently. The

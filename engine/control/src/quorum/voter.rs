@@ -259,6 +259,11 @@ impl Voter {
         self.voters.contains(&self.node.raft.id)
     }
 
+    /// Returns true if this node is the only voter.
+    pub(super) fn is_sole(&self) -> bool {
+        self.voters == [self.node.raft.id]
+    }
+
     /// Returns true if this node is the Raft leader and its committed log includes every change in the metadata
     /// `image`.
     pub(super) fn leads_with(&self, image: &MetadataImage) -> bool {

@@ -450,6 +450,28 @@ fn verify_accepts_a_metadata_log_between_its_two_renames() {
 }
 
 #[test]
+fn verify_accepts_a_metadata_entry_that_reached_only_one_copy() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    Broker::start(world.clone(), node, TestNode::config(1), 1, &[]).stop();
+    for path in ["/data/@metadata/log-a", "/data/@metadata/log-b"].map(Path::new) {
+        let whole = world.file_content(node, path).expect("the file exists");
+        let last = whole.chunks(4096).rposition(|block| block.starts_with(b"CLMR")).expect("an entry") * 4096;
+        let problems_after = |change: &dyn Fn(&mut Vec<u8>)| {
+            let mut content = whole.clone();
+            change(&mut content);
+            world.put_file(node, path, &content);
+            world.block_on(node, verify)
+        };
+        assert_eq!(problems_after(&|content| content[last..].fill(0)), 0);
+        assert_eq!(problems_after(&|content| content.truncate(last)), 0);
+        assert_eq!(problems_after(&|content| content[last + 20] ^= 1), 1, "a flipped bit is corruption");
+        assert_eq!(problems_after(&|content| content[last - 4096..].fill(0)), 1, "only one write can be missing");
+        assert_eq!(problems_after(&|_| {}), 0);
+    }
+}
+
+#[test]
 fn scrub_counts_corrupt_ranges() {
     let snapshot = write_snapshot(1, true, LARGE);
     for corrupt_count in 0..3 {

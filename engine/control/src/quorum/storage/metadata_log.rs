@@ -189,7 +189,7 @@ impl MetadataLog {
     }
 
     /// Reads the log in `directory` without locking, repairing or flushing. The log is stored in two redundant files.
-    /// Returns its batches and the names of the files that need repair.
+    /// Returns its batches and the names of the files that are corrupt or missing.
     ///
     /// # Errors
     /// As for `MetadataLog::open`. A missing log gives [`MetadataLogError::NoHeader`].
@@ -198,10 +198,8 @@ impl MetadataLog {
         let pending =
             [read_unlocked(io, directory, NEW_NAMES[0]).await?, read_unlocked(io, directory, NEW_NAMES[1]).await?];
         let (header, merged) = merge_copies(directory, &finals, &pending)?;
-        // A copy that ends in a torn append counts as intact.
-        let is_intact = |copy: &Option<(File, CopyContents)>| {
-            copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content))
-        };
+        let is_intact =
+            |copy: &Option<(File, CopyContents)>| copy.as_ref().is_some_and(|(_, copy)| copy.is_intact(&merged));
         // After a crash between the two renames, the second copy still has its temporary name.
         let is_older = |copy: &CopyContents| copy.header().is_some_and(|it| it.generation < header.generation);
         let awaits_rename = |at: usize| is_intact(&pending[at]) && finals[at].iter().all(|(_, copy)| is_older(copy));
@@ -234,7 +232,7 @@ impl MetadataLog {
             repair(io, directory, (0, capacity), a, &merged, &mut recovered).await?,
             repair(io, directory, (1, capacity), b, &merged, &mut recovered).await?,
         ];
-        let MergedLog { content, batches, next, next_index } = merged;
+        let MergedLog { content, batches, next, next_index, .. } = merged;
         let mut log = MetadataLog::at_end(io, directory, files, header, next, content.len(), next_index);
         let [a, b] = &log.files;
         log.allocated = log.position.max(a.len().await.with_path(directory)?.min(b.len().await.with_path(directory)?));

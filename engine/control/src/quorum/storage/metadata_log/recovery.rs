@@ -10,6 +10,9 @@ use super::MetadataLogError;
 use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
 use crate::io::buffer::BLOCK;
 
+/// The smallest unit in which an interrupted write can reach a disk.
+const SECTOR_BYTES: usize = 512;
+
 /// The contents of one of the metadata log's two redundant files, as read from disk.
 pub(super) struct CopyContents {
     /// The file's bytes, with zeros for unreadable blocks.
@@ -22,6 +25,15 @@ impl CopyContents {
     /// Returns the file header, or `None` if it is corrupt.
     pub(super) fn header(&self) -> Option<FileHeader> {
         FileHeader::decode(&self.bytes)
+    }
+
+    /// Returns true if an interrupted append explains every difference from `merged`. Such an append can leave extra
+    /// bytes at the end, or can be complete only in the other copy. Its sectors are then written or still zero.
+    pub(super) fn is_intact(&self, merged: &MergedLog) -> bool {
+        let (earlier, last) = merged.content.split_at(merged.last_append);
+        let Some(rest) = self.bytes.strip_prefix(earlier).filter(|_| self.unreadable_to == 0) else { return false };
+        let mut sectors = rest.chunks(SECTOR_BYTES).zip(last.chunks(SECTOR_BYTES));
+        sectors.all(|(found, expected)| found == expected || found == [0; SECTOR_BYTES])
     }
 
     /// Returns true if the file is fully readable and holds `content` followed only by zeros.
@@ -45,6 +57,8 @@ pub(super) struct MergedLog {
     pub(super) next: ChainLink,
     /// The Raft log index that the next record of the metadata log must have.
     pub(super) next_index: i64,
+    /// The byte position of the last batch after the snapshot, or the end of the snapshot if there is none.
+    last_append: usize,
 }
 
 /// Reconstructs the metadata log from its redundant files, `copies`, taking each batch from any file in which it is
@@ -57,6 +71,7 @@ pub(super) fn recover(header: &FileHeader, copies: &[&CopyContents]) -> Result<M
         batches: Vec::new(),
         next: header.first_frame(),
         next_index: header.snapshot_index + 1,
+        last_append: header.snapshot_end as usize,
     };
     assert_eq!(merged.content.len(), FRAMES_START, "the file header occupies exactly one block");
     while copies.iter().any(|copy| merged.take_frame(header, copy)) {}
@@ -88,6 +103,7 @@ impl MergedLog {
         self.content.resize(position + found.size, 0);
         self.next = found.link.after(found.crc);
         if !in_snapshot {
+            self.last_append = position;
             self.next_index += i64::from(found.batch.count);
         }
         self.batches.push(found.batch);

@@ -349,10 +349,14 @@ fn open_transaction_supersedes_nothing() {
 /// Compaction K1 to K3 and K9: the compaction bounds that other replicas rely on are correct and durable.
 #[test]
 fn compaction_bounds_survive_power_loss() {
+    [true, false].into_iter().for_each(check_bounds_after_power_loss);
+}
+
+fn check_bounds_after_power_loss(is_last_committed: bool) {
     let broker = started(&[], &COMPACT);
     append(&broker, b"a", Some(b"v"));
     append(&broker, b"a", None);
-    for (producer_id, committed) in [(1, false), (2, true)] {
+    for (producer_id, committed) in [(1, !is_last_committed), (2, is_last_committed)] {
         append_in_transaction(&broker, producer_id, b"b");
         assert_eq!(broker.write_marker(0, (producer_id, 1), committed), ErrorCode::None);
     }
@@ -368,8 +372,8 @@ fn compaction_bounds_survive_power_loss() {
         inspect::partitions(&io, &["/data".into()], &mut show).await.expect("a disk that works");
         output
     });
-    // The tombstone was at 1, the markers of the abort and of the commit at 3 and 5.
-    assert!(output.contains("holesBelow: 14 tombstonesRemovedBelow: 4 "), "{output}");
+    // The tombstone was at 1, and the markers at 3 and 5.
+    assert!(output.contains("holesBelow: 14 tombstonesRemovedBelow: 6 "), "{output}");
 }
 
 #[test]
@@ -543,7 +547,7 @@ fn planted_bugs_are_found() {
         (Bug::OffsetsChanged, more_keys_than_there_is_memory_for_take_several_passes),
         (Bug::TombstoneRemovalNotDurable, of_bounds),
         (Bug::AbortNotCounted, of_bounds),
-        (Bug::CommitCounted, of_bounds),
+        (Bug::CommitNotCounted, of_bounds),
         (Bug::HolesAtTheBound, of_bounds),
         (Bug::LostTruncationIgnored, truncation_survives_corrupt_commit_group),
         (Bug::SegmentsTruncatedEarly, of_power),
@@ -552,4 +556,20 @@ fn planted_bugs_are_found() {
         (Bug::TruncationRecycledEarly, truncation_survives_journal_recycling),
         (Bug::OwnerEpochIgnored, stale_journal_does_not_restore_truncated_records),
     ]);
+}
+
+#[test]
+fn lost_offset_index_is_rebuilt_once_for_the_scrub_and_once_for_reads() {
+    const REBUILT: &[&str] = &["the offset index is missing or corrupt"];
+    let broker = started(&[], &[]);
+    append_large(&broker, &[b'a'; 60]);
+    let log = testkit::CapturedLog::start();
+    let broker = restarted(broker, config(&[]), |world, node| {
+        world.lose_file(node, &files(world, node, "index")[0]).expect("the file exists");
+    });
+    wait(&broker, 20_000);
+    log.assert_lines(1, &["finished scrubbing", "corrupt_ranges=0"]);
+    log.assert_lines(1, REBUILT);
+    assert_eq!(offsets(&broker), Ok((0..60).collect()));
+    log.assert_lines(2, REBUILT);
 }

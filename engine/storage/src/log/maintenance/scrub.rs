@@ -27,8 +27,16 @@ pub(crate) struct ScrubProgress {
     pub corrupt: Vec<Range<i64>>,
 }
 
+/// The index of a partly verified segment. It is kept between steps, because rebuilding it reads the whole segment.
+pub(crate) struct KeptIndex {
+    segment: Segment,
+    /// [`OpenSegments::invalidations`] before the index was loaded.
+    invalidations: u64,
+    ranges: Vec<ChecksumRange>,
+}
+
 /// Checks the next part of a log for corruption: up to about `SCRUB_BYTES` of one segment, starting at `offset`.
-/// Returns `None` if no segment has data at or after `offset`.
+/// Returns `None` if no segment has data at or after `offset`. All steps on one log share `kept`.
 ///
 /// # Errors
 /// On a disk failure or resource exhaustion.
@@ -37,13 +45,16 @@ pub(crate) async fn scrub_step(
     opened: &OpenSegments,
     log: &SharedLog,
     offset: i64,
+    kept: &mut Option<KeptIndex>,
 ) -> io::Result<Option<ScrubProgress>> {
     let _permit = opened.permit_for(io, log).await?;
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
     let segment = disk.segment.clone();
     let (from, end) = (offset.max(segment.base_offset), segment.end_offset);
     let mut progress = ScrubProgress { next_offset: end, ..ScrubProgress::default() };
-    let (file, ranges) = match disk.files(io).await {
+    let invalidations = opened.invalidations();
+    let known = kept.take().filter(|kept| kept.segment == segment && kept.invalidations == invalidations);
+    let (file, ranges) = match disk.files_with(io, known.map(|kept| kept.ranges)).await {
         // Either retention or compaction has removed the segment, or its file is lost.
         Err(error) if DiskFault::is_file_error(&error) => {
             progress.corrupt.extend(log.borrow().requires_segment(segment.name()).then_some(from..end));
@@ -70,6 +81,7 @@ pub(crate) async fn scrub_step(
     }
     if at < ranges.len() {
         progress.next_offset = next;
+        *kept = Some(KeptIndex { segment, invalidations, ranges });
     } else {
         progress.corrupt.extend((next < end).then_some(next..end));
         drop(file);

@@ -233,6 +233,11 @@ impl OpenSegments {
         read_ahead::invalidate(self, id);
     }
 
+    /// Returns a number that changes whenever an index that was loaded earlier may have become outdated.
+    pub(in crate::log) fn invalidations(&self) -> u64 {
+        self.0.invalidations.get()
+    }
+
     /// Evicts cached disk reads until they are within their present limit.
     pub(crate) fn trim_read_cache(&self) {
         self.0.read_cache.trim();
@@ -550,10 +555,22 @@ impl DiskRead {
 
     /// Returns the segment's `.log` file and index entries without using or filling the cache.
     pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<ChecksumRange>)> {
+        self.files_with(io, None).await
+    }
+
+    /// Like [`DiskRead::files`], but does not load the index if its entries are `known`.
+    pub(in crate::log) async fn files_with(
+        &self,
+        io: &Io,
+        known: Option<Vec<ChecksumRange>>,
+    ) -> io::Result<(File, Vec<ChecksumRange>)> {
         if let Some((file, ranges)) = &self.active {
             return Ok((file.clone(), ranges.to_vec()));
         }
         let file = io.open(&self.segment.log_path(&self.dir), OpenMode::Read).await?;
+        if let Some(ranges) = known {
+            return Ok((file, ranges));
+        }
         let mut ranges = segment::load_index(io, &self.dir, &self.segment).await?;
         ranges.extend(self.segment.open_range);
         Ok((file, ranges))

@@ -189,10 +189,11 @@ impl Scrubber {
     ) -> (Findings, bool) {
         let repairs = self.repairs.successes();
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
+        let mut index = None;
         while !self.context.is_shutting_down() && !log.borrow().is_deleted() {
             let Some(next) = wanted.iter().find(|range| range.end > offset) else { break };
             offset = offset.max(next.start);
-            match scrub::scrub_step(&self.context.io, &self.store.open_segments, log, offset).await {
+            match scrub::scrub_step(&self.context.io, &self.store.open_segments, log, offset, &mut index).await {
                 Ok(Some(ScrubProgress { next_offset, bytes, corrupt })) => {
                     self.context.io.stats().housekeeping.scrubbed_bytes.add(bytes);
                     limiter.record(bytes);

@@ -138,8 +138,9 @@ impl Core {
         Err(match space.is_ok_and(|space| space.files_available == 0) {
             true => error.with_remedy("the filesystem is out of inodes (see df -i); delete some files"),
             false => error.with_remedy(
-                "free some disk space. Starting with the same --cores, --journal and --data-dir order as \
-                 last time needs no extra space, unless a batch is larger than 1/16 of a core's journal",
+                "free some disk space or enlarge the disk, and start again. The space reserved for startup may be too \
+                 small if --cores, --journal or the --data-dir order has changed since the disk filled up, or if a \
+                 batch is larger than 1/16 of a core's journal",
             ),
         })
     }
@@ -202,6 +203,13 @@ impl Core {
         let data_dirs = DataDirs::new(&data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;
+        let cluster = match start.sender.zip(config.cluster.as_ref()) {
+            Some((own, cluster)) => Some(Cluster::new(io, own, cluster.trust.clone(), &config.settings, hung_disks)),
+            None => {
+                io.spawn(Class::Background, hung_disks.log_changes());
+                None
+            }
+        };
         let shard = Shard::new(ShardStart {
             remote_store: config.remote_store.clone(),
             exchange: self.0.exchange.clone(),
@@ -211,10 +219,7 @@ impl Core {
             trash: start.trash,
             settings: config.settings.clone(),
             image: start.image.clone(),
-            cluster: start
-                .sender
-                .zip(config.cluster.as_ref())
-                .map(|(own, cluster)| Cluster::new(io, own, cluster.trust.clone(), &config.settings, hung_disks)),
+            cluster,
             published: self.0.published.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),

@@ -124,6 +124,34 @@ fn a_broker_with_a_full_disk_starts_with_fewer_cores() {
     assert!((0..PARTITIONS).all(|partition| broker.offset_at(partition, -1, false).offset == 1));
 }
 
+/// The startup reserve covers neither the journals of added cores nor a batch that is larger than the journal.
+#[test]
+fn start_beyond_the_reserve_names_the_remedy_and_loses_nothing() {
+    for (shards, bytes) in [(1, 12 << 20), (32, 10_000)] {
+        let world = Rc::new(World::new(1, Faults::none()));
+        let node = world.add_node();
+        let config = |shards| NodeConfig { journal_bytes: 1 << 20, ..TestNode::config(shards) };
+        let broker = Broker::start(world.clone(), node, config(1), 1, &[("max.message.bytes", "100000000")]);
+        let mut batch = BatchBuilder::new();
+        batch.append(0, None, Some(&vec![1; bytes]), &[]);
+        assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+        drop(broker);
+        world.crash(node, CrashKind::Kill);
+        let error = (0..2).find_map(|_| {
+            world.fill_disk(node, 0);
+            let started = TestNode::start(&world, node, config(shards), async |_| {});
+            let has_ended = || started.core().is_some() || started.error.borrow().is_some();
+            assert!(world.run_until(Duration::from_mins(1), has_ended), "the startup must not hang");
+            world.crash(node, CrashKind::Kill);
+            started.error.take()
+        });
+        assert!(error.as_ref().is_some_and(|error| error.contains("free some disk space")), "{error:?}");
+        world.fill_disk(node, (bytes + shards * (8 << 20)) as u64);
+        let broker = Broker::start(world.clone(), node, config(shards), 1, &[]);
+        assert_eq!(broker.offset_at(0, -1, false).offset, 1);
+    }
+}
+
 /// Returns the bytes that each core has reserved for the next startup.
 fn reserves(world: &World, node: engine::io::sim::NodeId) -> Vec<u64> {
     let files = world.files(node);

@@ -100,3 +100,14 @@ fn corruption_is_logged_once_with_the_topic_name() {
     log.assert_lines(2, &["ERROR"]);
     log.assert_lines(0, &[&broker.id(0).topic_id.to_string()]);
 }
+
+#[test]
+fn single_node_reports_a_hung_disk() {
+    let (log, (world, node)) = (CapturedLog::start(), new_node());
+    let broker = start(&world, node);
+    world.hang_disks(node, Duration::from_secs(20));
+    assert_eq!(append(&broker, 0), ErrorCode::None);
+    world.run_for(Duration::from_secs(10));
+    log.assert_lines(1, &["the disk has completed no write", "/data"]);
+    log.assert_lines(1, &["the disk completes writes again"]);
+}

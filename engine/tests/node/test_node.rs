@@ -23,6 +23,8 @@ fn init_logging() {
 pub(crate) struct TestNode {
     cores: Rc<RefCell<BTreeMap<usize, Core>>>,
     is_ready: Rc<Cell<bool>>,
+    /// The error with which the startup has failed.
+    pub(crate) error: Rc<RefCell<Option<String>>>,
 }
 
 impl TestNode {
@@ -73,7 +75,10 @@ impl TestNode {
                 let number = io.core();
                 let core = match start(io, mailbox, config).await {
                     Ok(core) => core,
-                    Err(error) => return println!("core {number} failed to start: {error}"),
+                    Err(error) => {
+                        this.error.replace(Some(error.to_string()));
+                        return println!("core {number} failed to start: {error}");
+                    }
                 };
                 if number < core.shards() {
                     this.cores.borrow_mut().insert(number, core.clone());

@@ -22,6 +22,9 @@ use std::time::Duration;
 use super::data_dirs::DirAssignment;
 use crate::io::{DiskActivity, Io};
 
+/// The time without a completed write after which a single node reports a disk.
+const SINGLE_NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The numbers of a node's shards for which one disk is stalled, and for which it has recently worked.
 #[derive(Default)]
 pub struct DiskReports {
@@ -67,11 +70,11 @@ impl Observed {
             match self.is_stalled {
                 true => tracing::error!(
                     %dir,
-                    "the disk has completed no write within replica.lag.time.max.ms; this broker hands over the \
-                     partitions that depend on the disk and leaves their ISRs, where another replica is in sync. \
-                     Check the device"
+                    "the disk has completed no write for several seconds, which can also stall the partitions on other \
+                     disks. Where another replica is in sync, this broker hands over the affected partitions and \
+                     leaves their ISRs. Check the device"
                 ),
-                false => tracing::info!(%dir, "the disk completes writes again; rejoining the ISRs"),
+                false => tracing::info!(%dir, "the disk completes writes again"),
             }
         }
         self.is_stalled || reports.stalled.load(Ordering::Relaxed) > 0 && reports.working.load(Ordering::Relaxed) == 0
@@ -115,6 +118,13 @@ impl HungDisks {
     /// Returns true if a partition in `data_dir` cannot store records because a disk hangs.
     pub(in crate::shard) fn affects(&self, data_dir: &DirAssignment) -> bool {
         self.is_blocked.get() || self.is_hung[self.journal].get() || self.is_hung[data_dir.number()].get()
+    }
+
+    /// The task of a single node, which can only log that a disk hangs. Never returns.
+    pub async fn log_changes(self) {
+        loop {
+            self.changed(SINGLE_NODE_TIMEOUT / 4, SINGLE_NODE_TIMEOUT, || false).await;
+        }
     }
 
     /// Checks the disks once per `interval`, until the affected partitions change. A disk hangs after `timeout`.

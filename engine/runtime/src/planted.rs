@@ -320,11 +320,11 @@ pub enum Bug {
     ///
     /// The compaction model in `engine/model` calls it `abort-not-counted`.
     AbortNotCounted,
-    /// Deliberate bug: compaction counts a removed commit marker as a removed tombstone. A follower that missed only
-    /// the marker then needlessly copies the log from scratch.
+    /// Deliberate bug: compaction does not keep track of having removed a commit marker. On a follower that missed the
+    /// marker, the producer's next abort marker then undoes the committed tombstones.
     ///
-    /// The compaction model in `engine/model` calls it `markers-in-d`.
-    CommitCounted,
+    /// The compaction model in `engine/model` calls it `commit-not-counted`.
+    CommitNotCounted,
     /// Deliberate bug: compaction sets `holes`, the offset below which the log must no longer be truncated, too low. It
     /// uses the end of the compacted range instead of the end of all committed records.
     ///

@@ -155,7 +155,7 @@ impl Bug {
         Bug::OffsetsChanged,
         Bug::TombstoneRemovalNotDurable,
         Bug::AbortNotCounted,
-        Bug::CommitCounted,
+        Bug::CommitNotCounted,
         Bug::HolesAtTheBound,
         Bug::NextFileUnannounced,
         Bug::LostMarkerForgotten,

@@ -108,11 +108,18 @@ pub(crate) fn miss_a_commit_marker() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, world) = (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, &cluster.world);
         client.set_config(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
-        client.move_to(&[1, 2, 3], 3);
+        client.move_to(&[1, 2], 2);
         let writer = open_transaction(&client);
-        client.kill(&cluster.brokers()[2]);
-        world.run_for(ms(3_000));
+        write_other_keys(&client, 2_000);
         world.block_on(cluster.clients, move |_| writer.finish(true));
+        write_other_keys(&client, 3_000);
+        // The new replica stops between the records and their marker.
+        client.set_config(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "*");
+        client.set_config(BROKER_RESOURCE, "1", "leader.replication.throttled.rate", "200");
+        client.move_to(&[1, 2, 3], 2);
+        world.run_for(ms(10_000));
+        client.kill(&cluster.brokers()[2]);
+        client.set_config(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "");
         client.produce(vec![(KEY, Some(1))]);
         [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
         nemesis.start_all();

@@ -207,7 +207,7 @@ pub(crate) struct CompactionPass<'a> {
 struct RewriteState {
     /// True if the compacted segment differs from the original segments and must replace them.
     is_changed: bool,
-    /// One past the offset of the last tombstone or abort marker that compaction removed from these segments.
+    /// One past the offset of the last tombstone or marker that compaction removed from these segments.
     tombstones_removed: i64,
     /// The earliest delete horizon of the retained tombstones and abort markers; `i64::MAX` if there is none.
     horizon_ms: i64,
@@ -648,13 +648,13 @@ impl<'a> CompactionPass<'a> {
             is_over = true;
         }
         if is_over && self.is_due(batch) {
-            // A replica that never had the aborted records has no index entry, but a lagging replica may have them.
-            let mut counts = matches!(parse_marker(batch), Ok(Some(marker)) if !marker.committed);
-            if planted!(CommitCounted) {
-                counts = true;
+            // A lagging replica may have records of the transaction, even if this replica never had them.
+            let mut counts = true;
+            if planted!(CommitNotCounted) {
+                counts = aborted.is_some();
             }
             if planted!(AbortNotCounted) {
-                counts = false;
+                counts = aborted.is_none();
             }
             if counts {
                 self.group.tombstones_removed = batch.last_offset() + 1;

@@ -14,7 +14,7 @@ pub struct Bounds {
     /// The offset below which all tombstones and abort markers are settled: compaction has removed the records that
     /// they invalidate. Those are the older records with a tombstone's key, and the records of an aborted transaction.
     pub settled: i64,
-    /// One past the offset of the last tombstone or abort marker that compaction removed.
+    /// One past the offset of the last tombstone or marker that compaction removed.
     pub tombstones_removed: i64,
     /// Every transaction that began below this offset is decided, meaning that it has committed or aborted.
     pub decided: i64,

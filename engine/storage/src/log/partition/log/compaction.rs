@@ -56,7 +56,7 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Records that compaction has removed tombstones or abort markers, the last one just before `end_offset`.
+    /// Records that compaction has removed tombstones or markers, the last one just before `end_offset`.
     pub(in crate::log) fn on_tombstones_removed(&mut self, end_offset: i64) {
         self.bounds.tombstones_removed = self.bounds.tombstones_removed.max(end_offset);
         self.dirty = true;

@@ -243,7 +243,7 @@ impl Shard {
     ) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
-        log.producers().count_in(&self.store.producers);
+        log.count_producers_in(&self.store.producers, self.context.io.wall_clock_ms());
         log.count_append_times_in(self.store.lag_memory.empty_loan());
         let mut partition = Partition::new(log, assignment, topic);
         partition.apply(config, image.mirrors.seal(id));

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::Log;
+use crate::log::producers::cache::ProducerMemory;
 use crate::log::recovery::append_times::{AppendTimes, TimeSpan};
 use crate::memory::Loan;
 
@@ -64,6 +65,14 @@ impl Log {
     /// Charges the index of append times to `memory`.
     pub(crate) fn count_append_times_in(&mut self, memory: Loan) {
         self.append_times.count_in(memory);
+    }
+
+    /// Charges the producer state to `memory`. A restart forgets the order of use, so the append times tell which
+    /// producers have been idle at `now_ms`.
+    pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory, now_ms: i64) {
+        let since_ms = now_ms.saturating_sub(memory.retry_window().as_millis() as i64).max(0);
+        let recent_offset = self.append_times.times().first_offset_since(since_ms).unwrap_or(0);
+        self.producers().count_in(memory, recent_offset);
     }
 
     /// Returns the append times of the records below `offset`.

@@ -117,6 +117,11 @@ impl ProducerMemory {
         self.attach(handle, pinned);
     }
 
+    /// Makes a producer the next one to be evicted, unless it is pinned.
+    pub(super) fn mark_least_recently_used(&self, handle: LruHandle) {
+        self.0.order.borrow_mut().make_oldest(handle);
+    }
+
     /// Unregisters a producer and releases its `bytes`.
     pub(crate) fn unregister(&self, handle: LruHandle, bytes: usize) {
         self.resize(bytes, 0);
@@ -272,7 +277,7 @@ impl ProducerMemory {
         self.0.core.iter().for_each(|core| core.io.stats().limits[Limit::ProducerBytes].count_reached(1));
     }
 
-    pub(super) fn retry_window(&self) -> Duration {
+    pub(in crate::log) fn retry_window(&self) -> Duration {
         self.0.retry_window
     }
 
@@ -375,6 +380,22 @@ impl LruList {
         }
         let entry = self.at(handle);
         (entry.last_used, entry.older, entry.newer, entry.is_linked) = (last_used, older, NIL, true);
+    }
+
+    fn make_oldest(&mut self, handle: LruHandle) {
+        if !self.unlink(handle) {
+            return;
+        }
+        self.list_of(handle).len += 1;
+        let newer = std::mem::replace(&mut self.list_of(handle).oldest, handle);
+        match newer {
+            NIL => self.list_of(handle).newest = handle,
+            newer => self.at(newer).older = handle,
+        }
+        let entry = self.at(handle);
+        entry.older = NIL;
+        entry.newer = newer;
+        entry.is_linked = true;
     }
 
     /// Unlinks an entry. Returns false if it was not linked.

@@ -349,8 +349,8 @@ impl ProducerStates {
     }
 
     /// Charges this partition's producer state to the budget `memory` instead of its current one. Evicts producers if
-    /// that puts `memory` over its limit.
-    pub(crate) fn count_in(&mut self, memory: &ProducerMemory) {
+    /// that puts `memory` over its limit. The producers without a batch from `recent_offset` on are evicted first.
+    pub(crate) fn count_in(&mut self, memory: &ProducerMemory, recent_offset: i64) {
         for slot in self.states.borrow().slots.values() {
             self.memory.unregister(slot.lru_handle, slot.bytes());
         }
@@ -360,6 +360,9 @@ impl ProducerStates {
         }
         for (id, slot) in &mut self.states.borrow_mut().slots {
             slot.lru_handle = memory.register(&self.states, *id, slot.is_pinned(), slot.bytes());
+            if slot.newest.last_offset < recent_offset {
+                memory.mark_least_recently_used(slot.lru_handle);
+            }
         }
         memory.evict_to_limit();
     }

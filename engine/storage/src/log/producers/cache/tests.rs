@@ -27,7 +27,7 @@ impl Core {
         let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
         let memory = ProducerMemory::new(io, &budget, HOUR);
         let mut partitions = <[ProducerStates; 2]>::default();
-        partitions.iter_mut().for_each(|states| states.count_in(&memory));
+        partitions.iter_mut().for_each(|states| states.count_in(&memory, 0));
         Core { world, budget, memory, partitions, end: 0 }
     }
 
@@ -207,6 +207,17 @@ fn replicated_producers_do_not_evict_a_protected_one() {
 }
 
 #[test]
+fn a_restart_evicts_idle_producers_before_an_active_one_with_a_lower_id() {
+    let mut core = Core::new();
+    (1..Core::capacity()).for_each(|id| drop(core.append(0, id, 0, false)));
+    let recent_offset = core.end;
+    core.append(0, 0, 0, false);
+    core.partitions[0].count_in(&core.memory, recent_offset);
+    (0..Core::capacity() / 2).for_each(|id| drop(core.append(1, id, 0, false)));
+    assert!(core.contains(0, 0));
+}
+
+#[test]
 fn a_new_leader_refuses_a_producer_that_it_has_evicted_early() {
     let mut core = Core::new();
     (0..Core::capacity() + 10).for_each(|id| drop(core.append(0, id, 0, false)));
@@ -217,7 +228,7 @@ fn a_new_leader_refuses_a_producer_that_it_has_evicted_early() {
     let mut checkpoint = Vec::new();
     core.partitions[0].changes(true).encode(&mut checkpoint);
     let mut restarted = ProducerStates::restore(ProducerChanges::decode(&mut &checkpoint[..]).expect("a checkpoint"));
-    restarted.count_in(&core.memory);
+    restarted.count_in(&core.memory, 0);
     assert_eq!(restarted.admit(0, SequenceCheck::Append), refused);
     core.world.run_for(HOUR);
     assert_eq!([&restarted, &core.partitions[0]].map(|it| it.admit(0, SequenceCheck::Append)), [Ok(()); 2]);

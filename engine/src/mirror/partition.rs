@@ -105,6 +105,15 @@ pub enum Plan {
     },
 }
 
+/// A time up to which a log has missed no tombstone (M12). See [`Position::complete_ms`].
+#[derive(Debug, Clone, Copy, Default)]
+struct Completeness {
+    ms: i64,
+    /// See [`Position::empty_epoch`]. A first copy can take a value from one replica of the source, although another
+    /// replica has long removed the value and its tombstone.
+    empty_epoch: Option<i32>,
+}
+
 /// The state of one partition's copy on its leader.
 #[derive(Debug, Clone)]
 pub struct PartitionCopy {
@@ -115,8 +124,8 @@ pub struct PartitionCopy {
     last: Option<BatchSummary>,
     /// The source's log start offset in the last response after the checks.
     source_start: i64,
-    /// The last time at which the log had no records, in milliseconds since the Unix epoch.
-    empty_ms: i64,
+    /// The last time at which the log had no records.
+    empty: Completeness,
     /// True if the log ended with skipped offsets when the current check began.
     ends_with_skip: bool,
 }
@@ -128,7 +137,7 @@ impl Default for PartitionCopy {
             source_epoch: -1,
             last: None,
             source_start: 0,
-            empty_ms: 0,
+            empty: Completeness::default(),
             ends_with_skip: false,
         }
     }
@@ -274,7 +283,7 @@ impl PartitionCopy {
         let is_deleted = fetched.start >= log.end;
         let skips = fetched.start > log.end && fill_to > log.end;
         if is_deleted || log.start >= log.end {
-            self.empty_ms = local.now_ms;
+            self.empty = Completeness { ms: local.now_ms, empty_epoch: Some(self.source_epoch) };
         }
         check_gap(log.end, fill_to)?;
         let to = from + self.usable_bytes(local, &fetched.records[from..], epoch)?;
@@ -290,7 +299,7 @@ impl PartitionCopy {
 
     /// Returns the length of the leading batches that are valid and have the source epoch `epoch`.
     fn usable_bytes(&self, local: &Local<'_>, records: &[u8], epoch: i32) -> Result<usize, Failure> {
-        let behind_ms = local.now_ms.saturating_sub(self.complete_ms(local));
+        let behind_ms = local.now_ms.saturating_sub(self.completeness(local).ms);
         let may_have_missed = local.log.delete_retention_ms.is_some_and(|retention_ms| behind_ms > retention_ms / 2)
             && !planted!(MirrorIgnoresCompaction);
         let mut end = local.log.end;
@@ -312,10 +321,13 @@ impl PartitionCopy {
 
     /// Returns the last time at which the log was empty or complete, or 0. A time in the future proves nothing: the
     /// clock has gone back since, or was another leader's. A small difference between clocks is tolerated.
-    fn complete_ms(&self, local: &Local<'_>) -> i64 {
+    fn completeness(&self, local: &Local<'_>) -> Completeness {
         let latest_ms = local.now_ms.saturating_add(local.log.delete_retention_ms.unwrap_or(0) / 8);
-        let times = [self.empty_ms, local.caught_up_ms, local.position.complete_ms];
-        times.into_iter().filter(|time_ms| *time_ms <= latest_ms).max().unwrap_or(0)
+        let stored = Completeness { ms: local.position.complete_ms, empty_epoch: local.position.empty_epoch };
+        let caught_up = Completeness { ms: local.caught_up_ms, empty_epoch: None };
+        let times = [self.empty, stored, caught_up].into_iter().filter(|time| time.ms <= latest_ms);
+        let valid = times.filter(|time| time.empty_epoch.is_none_or(|epoch| epoch == self.source_epoch));
+        valid.max_by_key(|time| time.ms).unwrap_or_default()
     }
 
     /// Returns the position that the metadata needs before batches of `epoch` follow, and before a skip to `skip_end`.
@@ -329,13 +341,15 @@ impl PartitionCopy {
         // The offsets below the first record of a new copy have never been part of the mirror.
         let skipped =
             skip_end.filter(|_| log.end > 0).map_or(0, |end| (end - log.end.max(position.skipped_end)) as u64);
+        let Completeness { ms: complete_ms, empty_epoch } = self.completeness(local);
         Some(Position {
             version: position.version.wrapping_add(1),
             epoch,
             first_offset: log.end,
             previous_epoch: position.last_epoch(log.end, log.last_leader_epoch),
             leader_epoch,
-            complete_ms: self.complete_ms(local),
+            complete_ms,
+            empty_epoch,
             skipped_offsets: position.skipped_offsets.saturating_add(skipped),
             skipped_end: skip_end.unwrap_or(position.skipped_end),
             attachment: None,
@@ -346,11 +360,15 @@ impl PartitionCopy {
     /// Returns a position with a current [`Position::complete_ms`], if the next leader will need one (M12).
     pub fn refreshed_position(&self, local: &Local<'_>) -> Option<Position> {
         let position = local.position;
-        let complete_ms = self.complete_ms(local);
-        let is_due = (complete_ms - position.complete_ms).abs() > local.log.delete_retention_ms? / 8;
-        (is_due && position.version > 0).then(|| Position {
+        let Completeness { ms: complete_ms, empty_epoch } = self.completeness(local);
+        let is_due = (complete_ms - position.complete_ms).abs() > local.log.delete_retention_ms? / 8
+            || empty_epoch != position.empty_epoch;
+        // Before the check, the source's epoch can be from outdated metadata.
+        let is_certain = self.is_checked() || position.empty_epoch.is_none();
+        (is_due && is_certain && position.version > 0).then(|| Position {
             version: position.version.wrapping_add(1),
             complete_ms,
+            empty_epoch,
             ..position.clone()
         })
     }
@@ -450,8 +468,8 @@ fn check_place(batch: &BatchView<'_>, end: i64, is_first: bool, may_have_missed:
     check_gap(end, batch.base_offset())?;
     if may_have_missed && (batch.base_offset() > end || batch.record_count() <= batch.last_offset_delta()) {
         let detail = format!(
-            "the source has compacted offset {end}, and the copy has been behind for more than half of \
-             delete.retention.ms, so it may have missed a tombstone; raise that config on the source"
+            "the source has compacted offset {end}, and the copy may have missed a tombstone: it was behind for half \
+             of the source's delete.retention.ms, or the source's leader changed during the first copy"
         );
         return stop(StopReason::MissedCompaction, detail);
     }

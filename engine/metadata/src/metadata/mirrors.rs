@@ -152,6 +152,8 @@ pub struct Position {
     /// A time at which the log was empty or had all records of the source, in milliseconds since the Unix epoch. It is
     /// kept up to date only for a compacted topic (M12).
     pub complete_ms: i64,
+    /// If the log was only empty at `complete_ms`, the source's leader epoch then. The time is void in other epochs.
+    pub empty_epoch: Option<i32>,
     /// The number of offsets that the source deleted before they were copied (M7).
     pub skipped_offsets: u64,
     /// The offset up to which `skipped_offsets` counts.
@@ -169,6 +171,7 @@ fields!(Position {
     previous_epoch,
     leader_epoch,
     complete_ms,
+    empty_epoch,
     skipped_offsets,
     skipped_end,
     attachment,
@@ -184,6 +187,7 @@ impl Position {
         previous_epoch: NO_EPOCH,
         leader_epoch: NO_EPOCH,
         complete_ms: 0,
+        empty_epoch: None,
         skipped_offsets: 0,
         skipped_end: 0,
         attachment: None,

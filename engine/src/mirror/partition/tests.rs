@@ -411,6 +411,22 @@ fn compaction_stops_a_partition_that_has_been_behind_for_too_long() {
 }
 
 #[test]
+fn the_first_copy_of_a_compacted_log_must_come_from_one_leader() {
+    let mut copy = copying();
+    let empty = MirroredLog { delete_retention_ms: Some(RETENTION_MS), ..log_to(0) };
+    let position = recorded(copy.plan(&local(empty, &Position::INITIAL), &response(0, 100, &batch(0..10))));
+    let behind = local(compacted_log(), &position);
+    let after_gap = batch(11..13);
+    assert!(copy.plan(&behind, &response(0, 100, &after_gap)).is_ok());
+
+    copy.source_epoch += 1;
+    assert_stops(copy.plan(&behind, &response(0, 100, &after_gap)), StopReason::MissedCompaction, "leader changed");
+    let caught_up = Local { caught_up_ms: NOW_MS, ..behind };
+    assert!(copy.plan(&caught_up, &response(0, 100, &after_gap)).is_ok());
+    assert_eq!(copy.refreshed_position(&caught_up).map(|it| it.empty_epoch), Some(None));
+}
+
+#[test]
 fn a_leader_that_has_caught_up_refreshes_the_position() {
     let position = Position { complete_ms: NOW_MS - RETENTION_MS, ..current_position() };
     let behind = local(compacted_log(), &position);

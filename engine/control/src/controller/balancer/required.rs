@@ -124,7 +124,8 @@ fn destination(layout: &Layout<'_>, partition: usize, needed: usize, max_in_rack
 }
 
 /// Chooses the replica to remove: one that is down or leaving, else one in the most crowded rack. Among equals, the
-/// leader stays, as does a replica on a shard that has too few. The fullest broker then loses its replica.
+/// leader stays, and a drained broker comes first. A replica on a shard that has too few stays too. The fullest broker
+/// then loses its replica.
 fn least_useful_replica(layout: &Layout<'_>, partition: usize) -> usize {
     let slot = &layout.partitions[partition];
     let measure = if slot.weight > 0 { &layout.bytes } else { &layout.replicas };
@@ -135,7 +136,7 @@ fn least_useful_replica(layout: &Layout<'_>, partition: usize) -> usize {
         (
             (state == BrokerState::Down, state == BrokerState::Leaving),
             layout.in_rack(partition, *broker),
-            (is_follower, *broker != slot.replicas[0], state == BrokerState::Drained),
+            (is_follower, state == BrokerState::Drained, *broker != slot.replicas[0]),
             Reverse(below_fullest.max(1)),
             measure.surplus(*broker).round() as i64,
             Reverse(below_fullest),

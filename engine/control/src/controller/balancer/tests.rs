@@ -213,6 +213,15 @@ fn skew_names_an_empty_node_only_if_it_can_be_filled() {
 }
 
 #[test]
+fn drained_broker_loses_its_replica_even_as_the_preferred_leader() {
+    let mut cluster = small_cluster(3, &[&[2, 0, 1]]);
+    cluster.brokers[2].state = BrokerState::Drained;
+    cluster.partitions[0].leader = Some(0);
+    reach(&mut cluster, Goal::SetReplicas { topic: 0, replicas: 2 });
+    assert_eq!(cluster.partitions[0].replicas, [0, 1]);
+}
+
+#[test]
 fn impossible_goals_are_refused_with_their_cause() {
     let mut cluster = small_cluster(3, &[&[0, 1]]);
     let set = |replicas| Goal::SetReplicas { topic: 0, replicas };

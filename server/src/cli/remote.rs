@@ -15,7 +15,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, ask};
 use super::outcome::{Outcome, health};
 use super::output::{note, progress, table};
-use crate::admin::{AdminClient, Target, in_parallel};
+use crate::admin::{AdminClient, Target, in_parallel, units};
 
 /// The subcommands of `corelog remote`.
 #[derive(Debug, Subcommand)]
@@ -259,11 +259,12 @@ impl Survey<'_> {
         }
         let (bytes, count) = (HumanBytes(bar.position()), self.partitions.len());
         bar.finish_and_clear();
+        let partitions = units::count(count, "partition");
         let result = json!({ "bytes": bytes.0, "partitions": count, "corrupt": problems, "problems": self.problems });
         self.client.print(&result, |_| match problems.len() {
-            0 => format!("Verified {bytes} in {count} partitions. No object is missing or corrupt."),
+            0 => format!("Verified {bytes} in {partitions}. No object is missing or corrupt."),
             ranges => {
-                format!("Verified {bytes} in {count} partitions. Ranges with missing or corrupt objects: {ranges}.")
+                format!("Verified {bytes} in {partitions}. Ranges with missing or corrupt objects: {ranges}.")
             }
         });
         Ok(problems.is_empty() && self.problems.is_empty())

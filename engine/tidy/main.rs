@@ -1,6 +1,7 @@
 //! Checks of the repository that the compiler cannot make. They read the sources as text and depend on no other crate.
 
 mod docs;
+mod formats;
 mod structure;
 
 use std::path::Path;

@@ -35,14 +35,14 @@ const LAYERS: &[&[&str]] = &[
 /// The folders of `engine/storage/src/log`, lowest first. A folder may import only from the folders before it.
 const LOG_FOLDERS: &[&str] = &["journal", "producers", "segment", "recovery", "partition", "maintenance"];
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).expect("a source folder");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
 }
 
 /// Returns a file's source without comment lines and `#[cfg(test)]` items.
-fn code_of(file: &Path) -> String {
+pub(crate) fn code_of(file: &Path) -> String {
     let text = std::fs::read_to_string(file).expect("a source file");
     let is_code = |line: &&str| !line.trim_start().starts_with("//");
     let text: String = text.lines().filter(is_code).flat_map(|line| [line, "\n"]).collect();
@@ -77,7 +77,7 @@ fn end_of_item(text: &str) -> usize {
 }
 
 /// True if `file`, which is in the folder `source`, is Rust code and not a module of tests.
-fn is_product_source(source: &Path, file: &Path) -> bool {
+pub(crate) fn is_product_source(source: &Path, file: &Path) -> bool {
     let path = file.strip_prefix(source).expect("the file is inside the source folder");
     let is_test = path.with_extension("").iter().any(|part| part.to_string_lossy().ends_with("tests"));
     !is_test && path.extension().is_some_and(|extension| extension == "rs")

@@ -1,7 +1,6 @@
 //! Versions of Corelog's own formats: inter-node messages, metadata records, files and stored objects.
 //!
-//! Only a release freezes a format. Until then a format changes in place, and [`FORMAT`] keeps the builds apart. A
-//! change of a released format needs a new [`Version`], which is used in two ways:
+//! A change of a released format needs a new [`Version`], which is used in two ways:
 //!
 //! - The cluster's *finalized version* is the level of the feature `corelog.version`. No node writes a record or file
 //!   of a later version, or depends on a later message. Until an operator raises the level, any node can be rolled
@@ -9,13 +8,15 @@
 //! - The two ends of an inter-node connection [negotiate](VersionOffer::negotiate) the version in which they encode
 //!   messages.
 //!
-//! Invariant: the formats of a released version never change. The golden files in `engine/golden` pin them.
+//! Invariant: the formats of a released version never change. `engine/docs/formats.md` lists them and their tests.
 
 use std::fmt;
 
 /// The *format number*, which data directories, journals, checkpoints, metadata logs, inter-node frames, manifests and
-/// backups carry. A build refuses all of them if they have another number. Raise it with every change in place.
-pub const FORMAT: u16 = 12;
+/// backups carry. A build refuses all of them if they have another number.
+///
+/// This is the number of release 0.1.0. Every later release must read it, and must write it at [`Version::V1`].
+pub const FORMAT: u16 = 13;
 
 /// The error for an intact file whose format number is not [`FORMAT`]. Such a file must not be repaired or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +41,7 @@ impl OtherFormat {
 pub struct Version(pub u8);
 
 impl Version {
-    /// The first version. The frame header has its encoding in every version.
+    /// The version of release 0.1.0. The frame header has its encoding in every version.
     pub const V1: Version = Version(1);
 
     /// The oldest version that this build can read and write.
@@ -48,7 +49,7 @@ impl Version {
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
     pub const LATEST: Version = Version::V1;
     /// The newest version that a release has frozen.
-    pub const RELEASED: Option<Version> = None;
+    pub const RELEASED: Version = Version::V1;
 
     /// A version that exists only in test builds, so that tests can upgrade a cluster. It adds a field to every
     /// inter-node message. A node supports it only if `corelog.version.max` names it.

@@ -324,3 +324,21 @@ pub struct Digests {
     /// For each record with a key: its offset, and 64-bit hashes of its key and of its value, which a tombstone has not.
     pub records: Vec<(i64, u64, Option<u64>)>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        crate::link::golden::JsonSamples::default()
+            .with::<MirrorRequest>("the requests")
+            .with::<MirrorList>("the response to status")
+            .with::<Cuts>("the response to cuts")
+            .with::<TopicPage>("the response to topics")
+            .with::<Digests>("the response to digests")
+            .with::<Created>("the response to create")
+            .with::<TopicOutcome>("the outcome of a change for one topic")
+            .check("api-mirrors");
+    }
+}

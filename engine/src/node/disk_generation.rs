@@ -65,3 +65,22 @@ impl DiskGeneration {
         self.io.sync_dir(&self.directory).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_matches_the_golden_file() {
+        let world = crate::io::sim::World::new(1, crate::io::sim::Faults::none());
+        let node = world.add_node();
+        let path = Path::new("/data/@metadata/age");
+        world.put_file(node, path, &[]);
+        let written =
+            world.block_on(node, |io| async move { DiskGeneration::new(&io, Path::new("/data")).write(7).await });
+        written.expect("no faults");
+        crate::link::golden::Samples::default()
+            .bytes("the file", &world.file_content(node, path).expect("the file exists"))
+            .check("disk-generation", crate::version::Version::V1);
+    }
+}

@@ -166,4 +166,12 @@ mod tests {
         assert_eq!(claim(8), Ok(()));
         assert!(claim(7).is_err());
     }
+
+    #[test]
+    fn the_block_matches_the_golden_file() {
+        crate::link::golden::Samples::default()
+            .text("the name", NAME)
+            .bytes("the block", &encode(FORMAT, 7))
+            .check("lock-file", crate::version::Version::V1);
+    }
 }

@@ -537,4 +537,23 @@ mod tests {
         assert_eq!(start(&["/a"], 2), none);
         assert_eq!(start(&["/a", "/c"], 0), [PathBuf::from("/c")], "/c must be stale after a startup with only /a");
     }
+
+    #[test]
+    fn the_text_matches_the_golden_file() {
+        let properties = MetaProperties {
+            cluster_id: "chosen".to_owned(),
+            instance_id: "instance".to_owned(),
+            node_id: 1,
+            directory_id: Uuid([2; 16]),
+            directories: [(Uuid([3; 16]), "/data".to_owned())].into(),
+            journals: 4,
+            starts: 6,
+            complete_starts: 5,
+            is_starting: true,
+        };
+        crate::link::golden::Samples::default()
+            .text(NAME, &properties.text())
+            .check("meta-properties", crate::version::Version::V1);
+        assert_eq!(MetaProperties::parse(&properties.text()), Some(properties));
+    }
 }

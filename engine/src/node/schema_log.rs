@@ -419,3 +419,16 @@ pub(super) async fn set_configs(core: &Core, configs: Vec<(String, Option<String
         _ => Err(stopping()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_matches_the_golden_file() {
+        crate::link::golden::JsonSamples::default()
+            .with::<LogRequest>("the requests")
+            .with::<LogReply>("the responses")
+            .check("api-schemas");
+    }
+}

@@ -1,9 +1,9 @@
-//! Tests that stored data directories of this build's format can be read, and that those of another are left alone.
+//! Tests that the data directories of every version can be read, and that those of another format are left alone.
 //!
-//! `engine/tests/fixtures` holds a node's files after a clean stop, a kill and a compaction, without trailing zeros.
-//! Each fixture's `EXPECTED` file lists the original lengths and the expected records. After a format change,
-//! `UPDATE_GOLDEN=1 cargo test -p corelog-engine --test integration node::formats` writes them again. A development
-//! build has written the files in `other-format`.
+//! For each version, `engine/tests/fixtures` holds a node's files after a clean stop, a kill and a compaction, without
+//! trailing zeros. Each fixture's `EXPECTED` file lists the original lengths and the expected records. `UPDATE_GOLDEN=1`
+//! writes those of the latest version, unless they exist and are released. A development build has written the files
+//! in `other-format`.
 
 #![expect(clippy::disallowed_methods, reason = "fixtures are files of the repository")]
 
@@ -13,7 +13,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::io::sim::{Faults, World};
+use engine::link::golden::{self, Samples};
+use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine::metadata::features::FEATURES;
 use engine::node::{JournalLocation, NodeConfig};
+use engine::protocol::ErrorCode;
 use engine::version::Version;
 
 use crate::node::journal_dir::start_error;
@@ -28,7 +32,6 @@ fn fixtures() -> PathBuf {
 
 /// Saves a node's files and expected records as a fixture.
 fn save_fixture(directory: &Path, snapshot: &DiskSnapshot) {
-    assert_eq!(Version::RELEASED, None, "the fixtures of a release must stay; save the new ones next to them");
     fs::remove_dir_all(directory).ok();
     let mut expected = String::new();
     for (path, content) in &snapshot.files {
@@ -81,12 +84,15 @@ fn load_fixture(directory: &Path) -> DiskSnapshot {
 
 #[test]
 fn stored_directories_open() {
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        save_fixture(&fixtures().join("stopped"), &write_snapshot(1, true, 3_000));
-        save_fixture(&fixtures().join("killed"), &write_snapshot(1, false, 3_000));
-        save_fixture(&fixtures().join("compacted"), &compacted(write_snapshot(1, true, 3_000)));
+    let of_version =
+        |version: Version| ["stopped", "killed", "compacted"].map(|name| fixtures().join(format!("v{version}/{name}")));
+    let [after_stop, after_kill, after_compaction] = of_version(Version::LATEST);
+    if std::env::var_os("UPDATE_GOLDEN").is_some() && (Version::LATEST > Version::RELEASED || !after_stop.exists()) {
+        save_fixture(&after_stop, &write_snapshot(1, true, 3_000));
+        save_fixture(&after_kill, &write_snapshot(1, false, 3_000));
+        save_fixture(&after_compaction, &compacted(write_snapshot(1, true, 3_000)));
     }
-    for directory in ["stopped", "killed", "compacted"].map(|name| fixtures().join(name)) {
+    for directory in golden::versions().flat_map(of_version) {
         let snapshot = load_fixture(&directory);
         let world = World::new(2, Faults::none());
         let node = world.add_node();
@@ -129,4 +135,47 @@ fn a_directory_of_another_format_is_refused_and_left_unchanged() {
         after.retain(|path, content| path.starts_with("/data") && !(path.ends_with("@lock") && content.is_empty()));
         assert!(after == snapshot.files, "a file has changed after: {error}");
     }
+}
+
+/// The codecs are generated from these definitions, so a node can read whatever they let another node write.
+#[test]
+fn the_definitions_of_coordinator_records_and_own_apis_match_the_golden_file() {
+    let definitions = |schema: &str, is_pinned: fn(&str) -> bool| {
+        let lines = schema.lines().filter_map(|line| line.split('#').next()).map(str::trim_end);
+        let mut heading = "";
+        let pinned = lines.filter(|line| !line.is_empty()).filter(|line| {
+            if line.starts_with("data ") || line.starts_with("api ") {
+                heading = line;
+            }
+            is_pinned(heading)
+        });
+        Vec::from_iter(pinned).join("\n")
+    };
+    let records =
+        definitions(include_str!("../../wire/src/protocol/schema/data.schema"), |it| !it.starts_with("data -"));
+    let apis = definitions(include_str!("../../wire/src/protocol/schema/api.schema"), |it| it.contains(" Corelog"));
+    Samples::default()
+        .text("the records of the coordinators", &records)
+        .text("the envelopes of Corelog's own APIs", &apis)
+        .check("definitions", Version::LATEST);
+}
+
+/// A node rejects a message or a metadata record with a code that it does not know. Their samples have only one code.
+#[test]
+fn codes_match_the_golden_file() {
+    fn known<T: std::fmt::Debug>(from_code: fn(i8) -> Option<T>) -> String {
+        (0..=i8::MAX).filter_map(|code| Some(format!("{code} {:?}\n", from_code(code)?))).collect()
+    }
+    let errors = Vec::from_iter((-1..=i16::MAX).filter(|code| ErrorCode::from_code(*code).is_some()));
+    let enabled = FEATURES.iter().filter(|it| it.implicit > 0).map(|it| format!("{} {}\n", it.name, it.implicit));
+    Samples::default()
+        .text("errors", &format!("{errors:?}"))
+        .text("resource types", &known(ResourceType::from_code))
+        .text("pattern types", &known(PatternType::from_code))
+        .text("operations", &known(Operation::from_code))
+        .text("permissions", &known(Permission::from_code))
+        .check("codes", Version::LATEST);
+    Samples::default()
+        .text("the levels that apply without a metadata record", &String::from_iter(enabled))
+        .check("implicit-features", Version::V1);
 }

@@ -400,3 +400,46 @@ fn cleared_versions_stay_deleted_after_compaction() {
     assert_eq!(node.call("GET /subjects/s/versions?deleted=true"), Ok(json!([1])));
     assert_eq!(node.call("GET /schemas/ids/4").unwrap()["schema"], "b");
 }
+
+#[test]
+fn the_records_match_the_golden_files() {
+    let node = Node::new();
+    let references = json!([{ "name": "n", "subject": "a", "version": 1 }]);
+    let metadata = json!({ "tags": { "f": ["t"] }, "properties": { "k": "v" }, "sensitive": ["k"] });
+    let mut guids = String::new();
+    for (request, body) in [
+        ("POST /subjects/a/versions", json!({ "schema": "a" })),
+        ("POST /subjects/b/versions", json!({ "schema": "b", "references": references, "metadata": metadata })),
+        ("POST /subjects/c/versions", json!({ "schema": "c", "schemaType": "PROTOBUF" })),
+        ("POST /subjects/d/versions", json!({ "schema": "d", "schemaType": "JSON" })),
+        ("PUT /config", json!({ "compatibility": "FULL", "normalize": true })),
+        ("PUT /config/a", json!({ "compatibility": "NONE" })),
+        ("DELETE /config/a", Value::Null),
+        ("DELETE /subjects/c/versions/1", Value::Null),
+        ("DELETE /subjects/d", Value::Null),
+        ("DELETE /subjects/d?permanent=true", Value::Null),
+        ("PUT /mode/a", json!({ "mode": "READONLY" })),
+        ("PUT /mode", json!({ "mode": "READONLY" })),
+    ] {
+        guids.extend(node.send(request, body).expect(request)["guid"].as_str().map(|guid| format!("{guid}\n")));
+    }
+    let mut records = Vec::from_iter(node.log.take().into_iter().flatten());
+    records.extend([Key::ClearSubject(None).to_bytes(), RESTORE_KEY.to_vec()].map(|key| (key, None)));
+    let line = |(key, value): &Record| {
+        // A new kind of key does not compile here. Add a request that writes it.
+        let (Key::Version(..)
+        | Key::Setting(Setting::Config | Setting::Mode, _)
+        | Key::DeleteSubject(_)
+        | Key::ClearSubject(_)
+        | Key::Noop) = Key::parse(key).expect("a valid key");
+        format!("{}={}\n", String::from_utf8_lossy(key), String::from_utf8_lossy(value.as_deref().unwrap_or(b"null")))
+    };
+    engine::link::golden::Samples::default()
+        .text("the records, as KEY=VALUE", &String::from_iter(records.iter().map(line)))
+        .text("the GUIDs, which clients store in their records", &guids)
+        .check("schema-records", engine::version::Version::V1);
+    engine::link::golden::JsonSamples::default()
+        .with::<crate::records::Counter>("the counter")
+        .with::<engine::node::schema_log::RestoreMarker>("the marker of a restore")
+        .check("schema-markers");
+}

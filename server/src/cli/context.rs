@@ -89,3 +89,13 @@ fn render(all: &Contexts) -> String {
     });
     table(["CURRENT", "CONTEXT", "BOOTSTRAP", "COMMAND CONFIG"], rows)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_saved_file_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default().with::<Contexts>("contexts.json").check("contexts-file");
+    }
+}

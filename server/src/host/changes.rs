@@ -135,3 +135,13 @@ pub(crate) fn revert(host: &Host) -> Result<Reverted, String> {
     store.save().map_err(|error| format!("cannot update {SAVED_FILE}: {error}; run corelog tune --revert again"))?;
     Ok(if store.has_rebooted { Reverted::Rebooted } else { Reverted::Restored(writes) })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_saved_file_matches_the_golden_file() {
+        engine::link::golden::JsonSamples::default().with::<SavedValues>(SAVED_FILE).check("tune-file");
+    }
+}

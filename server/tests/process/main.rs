@@ -37,6 +37,7 @@ mod mirror;
 mod node_stats;
 mod operations;
 mod oversized;
+mod releases;
 mod sasl;
 mod scaling;
 mod schema_commands;

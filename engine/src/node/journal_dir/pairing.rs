@@ -88,3 +88,16 @@ async fn first_valid(io: &Io, file: &File) -> io::Result<Option<(usize, Pairing)
     let (blocks, _) = file.read_skipping_bad_blocks(io, 0, 2 * BLOCK).await?;
     Ok(blocks.chunks(BLOCK).enumerate().find_map(|(index, block)| Some((index, Pairing::decode(block)?))))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_block_matches_the_golden_file() {
+        let pairing = Pairing { id: 1, token: 2, next_token: 3, dir: "/journal".into() };
+        crate::link::golden::Samples::default()
+            .bytes("a block", &pairing.encode())
+            .check("journal-pairing", crate::version::Version::V1);
+    }
+}

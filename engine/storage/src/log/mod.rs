@@ -28,3 +28,6 @@ pub use partition::Log;
 pub use recovery::compaction_bounds::Bounds as CompactionBounds;
 pub use recovery::leader_epochs::LeaderEpochs;
 pub use recovery::log_checkpoint::StoredWatermark;
+
+#[cfg(test)]
+mod format_tests;

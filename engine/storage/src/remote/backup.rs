@@ -471,3 +471,23 @@ pub async fn read<T: Contents>(client: &StoreClient, directory: &str) -> Result<
     }
     Ok(Found { newest: None, problems })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_of_milestones_match_the_golden_file() {
+        use Milestone::{Acls, Finished, Replaced, Settings, Source, TakenOver};
+        // A new variant does not compile here. Add it to the list too.
+        let name = |milestone: Milestone<'_>| match milestone {
+            Source(_) | TakenOver | Settings | Replaced(_) | Acls | Finished => {
+                format!("{}/{}", restore_directory("c"), milestone.name())
+            }
+        };
+        let names = [Source("s"), TakenOver, Settings, Replaced("t"), Acls, Finished].map(name);
+        crate::link::golden::Samples::default()
+            .text("the names", &names.join("\n"))
+            .check("restore-milestones", crate::version::Version::V1);
+    }
+}

@@ -47,11 +47,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_the_messages_are_pinned() {
+    fn the_messages_match_the_golden_files() {
         let caller = Caller { user: Some("ada".into()), peer: ([10, 0, 0, 1], 7).into(), listener: "SSL".into() };
-        assert_eq!(encode(&caller), b"\0\0\0\x33{\"user\":\"ada\",\"peer\":\"10.0.0.1:7\",\"listener\":\"SSL\"}");
-        assert_eq!(encode(&Admission::Admitted), b"\0\0\0\x0a\"admitted\"");
-        assert_eq!(encode(&Admission::Denied("x".into())), b"\0\0\0\x0e{\"denied\":\"x\"}");
-        assert_eq!(encode(&Admission::Unavailable("x".into())), b"\0\0\0\x13{\"unavailable\":\"x\"}");
+        engine::link::golden::Samples::default()
+            .bytes("a caller", &encode(&caller))
+            .check("gateway-caller", engine::version::Version::V1);
+        engine::link::golden::JsonSamples::default().with::<Admission>("the replies").check("gateway-admission");
     }
 }

@@ -23,3 +23,6 @@ pub mod tls;
 pub mod tokens;
 
 pub use credentials::stores;
+
+#[cfg(test)]
+mod format_tests;

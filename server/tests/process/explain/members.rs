@@ -17,7 +17,7 @@ const TIMEOUT_MS: i32 = 1_800_000;
 const JOIN_VERSION: i16 = 3;
 
 /// The leader of a group, which has partition 0 of one topic.
-pub(super) struct Member {
+pub(crate) struct Member {
     stage: Stage,
     group: &'static str,
     topic: &'static str,
@@ -32,7 +32,7 @@ pub(super) fn commit_offset(stage: Stage, group: &'static str, topic: &'static s
 }
 
 impl Member {
-    pub(super) fn join(stage: Stage, group: &'static str, topic: &'static str) -> Member {
+    pub(crate) fn join(stage: Stage, group: &'static str, topic: &'static str) -> Member {
         stage.await_coordinator(0, group);
         Member { stage, group, topic, id: String::new(), generation: -1 }.rejoin()
     }
@@ -95,7 +95,7 @@ impl Member {
         other
     }
 
-    pub(super) fn commit(&self, committed_offset: i64) {
+    pub(crate) fn commit(&self, committed_offset: i64) {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
         let request = OffsetCommitRequest {
             group_id: self.group.into(),

@@ -3,8 +3,9 @@
 use super::offsets::{OffsetsOutcome, Unit};
 use super::*;
 use crate::link::golden::{self, JsonSamples};
+use crate::node::remote_admin::schemas::SchemasOutcome;
 use crate::node::remote_admin::{AdoptionPlan, BrokerStatus, RemoteRequest};
-use crate::remote::backup::SavedOffsets;
+use crate::remote::backup::{SavedOffsets, SavedSchemas};
 use crate::remote::manifest::{has_other_format, seal, unseal};
 use crate::remote::verify::Verified;
 use crate::version::Version;
@@ -18,6 +19,7 @@ fn the_json_of_stored_objects_matches_the_golden_file() {
         .with::<Dated<SavedOffsets>>("a backup of committed offsets")
         .with::<Dated<BrokerDefaults>>("a backup of a broker's defaults")
         .with::<Vec<Unit>>("a list of restored offsets")
+        .with::<Dated<SavedSchemas>>("a backup of the schemas")
         .check("stored-json");
 }
 
@@ -37,12 +39,13 @@ fn the_bytes_and_names_of_stored_objects_match_the_golden_file() {
         OWNERS.to_owned(),
         backup::metadata_directory("c"),
         backup::offsets_directory("c"),
+        backup::schemas_directory("c"),
         backup::brokers_directory("c"),
         backup::restored_offsets_directory("c", 3),
     ] {
         samples.push((text.clone().into_bytes(), text));
     }
-    golden::check_bytes("stored-objects", Version::LATEST, &samples);
+    golden::check_bytes("stored-objects", Version::V1, &samples);
 }
 
 #[test]
@@ -58,6 +61,7 @@ fn the_json_of_the_api_matches_the_golden_file() {
         .with::<StoredPartition>("the response to inspect and prepare")
         .with::<SettingsOutcome>("the response to settings")
         .with::<OffsetsOutcome>("the response to offsets")
+        .with::<SchemasOutcome>("the response to schemas")
         .check("api-remote-storage");
 }
 

@@ -68,3 +68,16 @@ fn mark_in(batch: &BatchView<'_>, topic_id: Uuid, scratch: &mut Scratch) -> Opti
     let offset = i64::from_be_bytes(value.strip_prefix(&topic_id.0)?.try_into().ok()?);
     (offset <= batch.last_offset()).then_some(offset)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_header_matches_the_golden_file() {
+        crate::link::golden::Samples::default()
+            .bytes("the key", HEADER)
+            .bytes("the value", &encode(Uuid([7; 16]), 3))
+            .check("snapshot-mark", crate::version::Version::V1);
+    }
+}

@@ -183,3 +183,19 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
     };
     Some(Frame { link, crc, size: size(length), batch })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_matches_the_golden_file() {
+        let header = FileHeader { generation: 1, nonce: 2, snapshot_end: 3, snapshot_index: 4 };
+        let link = ChainLink { nonce: 2, sequence: 5, previous_crc: 6 };
+        let batch = Batch { term: 7, index: 8, count: 9, payload: Bytes::from_static(b"records") };
+        crate::link::golden::Samples::default()
+            .bytes("a file header", &header.encode())
+            .bytes("a frame", &encode(&link, &batch).0)
+            .check("metadata-log", crate::version::Version::V1);
+    }
+}

@@ -243,8 +243,7 @@ impl Shard {
     ) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
-        log.count_producers_in(&self.store.producers, self.context.io.wall_clock_ms());
-        log.count_append_times_in(self.store.lag_memory.empty_loan());
+        log.count_memory_in(self.store.lag_memory.empty_loan(), &self.store.producers, self.context.io.wall_clock_ms());
         let mut partition = Partition::new(log, assignment, topic);
         partition.apply(config, image.mirrors.seal(id));
         self.lead_if_single_node(&mut partition, topic, id);

@@ -62,17 +62,13 @@ pub(crate) fn retention_ratio(log: &Log, offset: i64, age_ms: u64) -> f64 {
 }
 
 impl Log {
-    /// Charges the index of append times to `memory`.
-    pub(crate) fn count_append_times_in(&mut self, memory: Loan) {
-        self.append_times.count_in(memory);
-    }
-
-    /// Charges the producer state to `memory`. A restart forgets the order of use, so the append times tell which
-    /// producers have been idle at `now_ms`.
-    pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory, now_ms: i64) {
-        let since_ms = now_ms.saturating_sub(memory.retry_window().as_millis() as i64).max(0);
+    /// Charges the index of append times to `lag`, and the producer state to `producers`. A restart forgets the order in
+    /// which the producers were used, so the append times tell which of them have been idle at `now_ms`.
+    pub(crate) fn count_memory_in(&mut self, lag: Loan, producers: &ProducerMemory, now_ms: i64) {
+        let since_ms = now_ms.saturating_sub(producers.retry_window().as_millis() as i64).max(0);
         let recent_offset = self.append_times.times().first_offset_since(since_ms).unwrap_or(0);
-        self.producers().count_in(memory, recent_offset);
+        self.producers().count_in(producers, recent_offset);
+        self.append_times.count_in(lag);
     }
 
     /// Returns the append times of the records below `offset`.

@@ -299,7 +299,7 @@ impl Log {
             // Until now the log treated all recovered records as committed, so their markers were not tracked.
             self.untracked_markers_end = self.log_end_offset;
         }
-        self.end_decided_transactions(self.committed_end());
+        compaction::end_decided_transactions(self, self.committed_end());
         self.prune_ended_transactions();
     }
 
@@ -356,7 +356,7 @@ impl Log {
         if batch.attributes().is_control() || batch.record_count() <= batch.last_offset_delta() {
             self.append_times.record_marker(base_offset + i64::from(batch.last_offset_delta()));
         }
-        self.end_decided_transactions(base_offset);
+        compaction::end_decided_transactions(self, base_offset);
         if let Some(ended) = self.producers.apply(batch, base_offset) {
             self.ending.push_back(ended);
             self.aborted.extend(ended.aborted);

@@ -4,6 +4,16 @@ use super::Log;
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::segment::Segment;
 
+/// Compaction K9: ends the transactions whose commit markers another replica removed before this one got them. The
+/// producer's next transaction would otherwise continue such a transaction. The producer state must cover the
+/// batches below `end`.
+pub(super) fn end_decided_transactions(log: &mut Log, end: i64) {
+    let has_every_marker = end >= log.bounds.holes && log.corrupt_ranges.0.is_empty();
+    if log.bounds.decided > 0 && has_every_marker && !planted!(TransactionsStayOpen) {
+        log.producers.end_transactions_below(log.bounds.decided);
+    }
+}
+
 impl Log {
     /// Returns true if the topic's `cleanup.policy` includes `compact`.
     pub(crate) fn is_compacted(&self) -> bool {
@@ -35,16 +45,6 @@ impl Log {
         }
         self.bounds.holes = self.bounds.holes.max(holes);
         self.bounds.decided = self.bounds.decided.max(end);
-    }
-
-    /// Compaction K9: ends the transactions whose commit markers another replica removed before this one got them. The
-    /// producer's next transaction would otherwise continue such a transaction. The producer state must cover the
-    /// batches below `end`.
-    pub(super) fn end_decided_transactions(&mut self, end: i64) {
-        let has_every_marker = end >= self.bounds.holes && self.corrupt_ranges.0.is_empty();
-        if self.bounds.decided > 0 && has_every_marker && !planted!(TransactionsStayOpen) {
-            self.producers.end_transactions_below(self.bounds.decided);
-        }
     }
 
     /// Records the progress of a finished compaction pass:

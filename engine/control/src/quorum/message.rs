@@ -82,8 +82,14 @@ variants!(Message {
 impl Message {
     /// Returns a log index that the sender knows to be committed, if the message shows that the sender is a voter.
     pub(super) fn committed_at_voter(&self) -> Option<u64> {
+        use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote};
         match self {
-            Message::Raft(RaftMessage(message), stored) => Some(message.commit.max(*stored)),
+            // Only the sender's own log counts. A removed voter can campaign after a restart, and by then know the
+            // receiver's newest index from a heartbeat.
+            Message::Raft(RaftMessage(message), _) => {
+                let requests = [MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote];
+                requests.contains(&message.get_msg_type()).then_some(message.commit)
+            }
             Message::NodeHeartbeat(heartbeat) if heartbeat.has_vote => heartbeat.applied.try_into().ok(),
             Message::Entries(first, entries) => first.saturating_add(entries.len() as u64).checked_sub(1),
             Message::Snapshot(part) => Some(part.index),

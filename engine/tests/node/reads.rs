@@ -130,6 +130,7 @@ fn partitions_on_disk_are_read_concurrently() {
     };
     // The first read opens the files.
     time(8);
-    let (together, separately) = (time(8), time(1));
+    // The disk's latency is random.
+    let [together, separately] = [8, 1].map(|per_fetch| (0..20).map(|_| time(per_fetch)).sum::<std::time::Duration>());
     assert!(2 * together < separately, "{together:?} together, {separately:?} separately");
 }

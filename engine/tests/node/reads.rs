@@ -118,19 +118,15 @@ fn full_response_skips_further_disk_reads() {
 
 #[test]
 fn partitions_on_disk_are_read_concurrently() {
-    let (broker, _) = drained(8, 3);
-    let parts: Vec<_> =
-        (0..8).map(|partition| ReadFrom { max_bytes: 1_000, ..broker.read_from(partition, 0) }).collect();
-    let time = |per_fetch| {
+    // Each measurement has its own broker, so that no read finds a cache.
+    let [together, separately] = [8, 1].map(|per_fetch| {
+        let (broker, _) = drained(32, 3);
+        let parts = (0..32).map(|partition| ReadFrom { max_bytes: 1_000, ..broker.read_from(partition, 0) });
         let began = broker.world.now();
-        for parts in parts.chunks(per_fetch) {
+        for parts in Vec::from_iter(parts).chunks(per_fetch) {
             assert_eq!(read(&broker, 8_000, true, parts.to_vec()), vec![3; per_fetch]);
         }
         broker.world.now().since(began)
-    };
-    // The first read opens the files.
-    time(8);
-    // The disk's latency is random.
-    let [together, separately] = [8, 1].map(|per_fetch| (0..20).map(|_| time(per_fetch)).sum::<std::time::Duration>());
+    });
     assert!(2 * together < separately, "{together:?} together, {separately:?} separately");
 }

@@ -184,7 +184,7 @@ fn planted_bugs_of_clusters_are_found_by_scenarios() {
     let scenarios: [(Bug, fn(), &str); 10] = [
         (Bug::DeposedCoordinatorRejects, commit_empty_txn_at_isolated_coordinator, "reported a fatal producer error"),
         (Bug::WaitingKeepAliveCounts, resume_deposed_coordinator, "right: NotCoordinator"),
-        (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "offset gaps may occur only"),
+        (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "(Keyed, 0) on broker 3"),
         (Bug::HolesNotInherited, compacted::read_follower_after_crash, "a state that never existed"),
         (Bug::TombstoneRemovalNotInherited, compacted::elect_replica_of_compacted_log, "(Keyed, 0) on broker 3"),
         (Bug::HolesKeptAcrossUnclean, compacted::elect_partial_replica, "(Risky, 0) on broker 3"),

@@ -197,16 +197,7 @@ pub(crate) fn elect_replica_of_compacted_log() {
         // A compaction pass of broker 2 would make its bounds durable before the kill.
         client.set_config(BROKER_RESOURCE, "2", "log.cleaner.backoff.ms", "20000");
         write_other_keys(&client, 100);
-        client.kill(&brokers[1]);
-        client.request_replicas(vec![1, 2, 3]);
-        brokers[1].start(1, false);
-        // So would the checkpoint for the append times, which follows the catch-up closely.
-        let isr = || Some(brokers[0].image()?.topic("keyed")?.partitions[0].isr.contains(&2));
-        let has_joined = (0..100_000).any(|_| {
-            cluster.world.run_for(std::time::Duration::from_micros(200));
-            isr() == Some(true)
-        });
-        assert!(has_joined, "broker 2 does not catch up");
+        client.move_to(&[1, 2, 3], 2);
         client.kill(&brokers[1]);
         brokers[1].start(1, false);
         client.move_to(&[2, 1, 3], 2);

@@ -39,7 +39,7 @@ trap '[ -z "$PID" ] || kill -9 $PID 2>/dev/null || true; rm -rf "$WORK"' EXIT
 # Use a host name to test name resolution, which in a static binary works without NSS plugins.
 "$BINARY" --data-dir "$WORK/data" --listen localhost:0 >"$WORK/log" 2>&1 & PID=$!
 for _ in $(seq 300); do grep -q "listening on" "$WORK/log" && break; kill -0 $PID || fail "$(cat "$WORK/log")"; sleep 0.1; done
-ADDRESS=$(sed -n 's/.*listening on \([^,]*\),.*/\1/p' "$WORK/log")
+ADDRESS=$(sed -n 's/.*listening on \([^ ,]*\).*/\1/p' "$WORK/log")
 if command -v kcat >/dev/null; then
   seq 1000 | kcat -P -b "$ADDRESS" -t static -X acks=all
   kcat -C -b "$ADDRESS" -t static -e -q -o beginning 2>/dev/null | sort -n | cmp - <(seq 1000) || fail "consumed records differ from produced records"

@@ -293,7 +293,8 @@ impl<'a> Values<'a> {
             "Index" | "Partition" | "Partitions" | "PartitionIndex" | "PartitionIndexes" => index,
             "FirstOffset" | "LastOffset" | "ProducerIdFilters" => index,
             "SessionTimeoutMs" | "TransactionTimeoutMs" => *self.rng.pick(&[200, 600_000, 600_000]),
-            "RebalanceTimeoutMs" => 5,
+            // The short timeout ends the wait for absent members, but on a busy machine it expires before SyncGroup.
+            "RebalanceTimeoutMs" => *self.rng.pick(&[5, 3_000]),
             "MaxWaitMs" => 1,
             "TimeoutMs" | "timeoutMs" => 30_000,
             "MaxBytes" | "PartitionMaxBytes" | "MaxRecords" | "BatchSize" | "ResponsePartitionLimit" => {

@@ -31,6 +31,7 @@ fn read(path: &str) -> String {
 }
 
 /// Returns the FNV-1a hash of the names and contents of the files in `folder`, without descriptions of samples.
+#[expect(clippy::disallowed_methods, reason = "the test reads the checkout, which no simulation has")]
 fn digest(folder: &str) -> String {
     let mut files = sources(&root().join(folder));
     files.sort();

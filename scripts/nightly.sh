@@ -18,6 +18,7 @@
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1

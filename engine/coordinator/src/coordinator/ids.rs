@@ -74,6 +74,7 @@ impl GroupRequest {
             GroupRequest::Commit { request, .. } | GroupRequest::RestoreOffsets(request) => {
                 check_group_id(&request.group_id)
             }
+            GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => check_group_id(group),
             GroupRequest::MirrorOffsets(request) => check_group_id(&request.group),
             GroupRequest::CommitInTransaction { request, .. } => check_group_id(&request.group_id),
             // The other requests create neither groups nor members.

@@ -810,8 +810,9 @@ fn offset_requests_for_unknown_groups_and_topics_are_rejected() {
         assert_eq!(client.request(&delete("other", &["t"]), 0).await.error_code, unknown);
         let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };
         let altered = AlterShareGroupOffsetsRequestTopic { topic_name: "t".into(), partitions: vec![partition] };
-        let alter = AlterShareGroupOffsetsRequest { group_id: "other".into(), topics: vec![altered] };
-        assert_eq!(client.request(&alter, 0).await.error_code, unknown);
+        let alter = AlterShareGroupOffsetsRequest { group_id: "new".into(), topics: vec![altered] };
+        let created = client.request(&alter, 0).await;
+        assert_eq!((created.error_code, created.responses[0].partitions[0].error_code), (0, 0));
         for (group, error) in [("", E::InvalidGroupId), ("other", E::GroupIdNotFound)] {
             let describe = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
             assert_eq!(client.request(&describe, 1).await.groups[0].error_code, error.code());

@@ -187,6 +187,7 @@ impl GroupCoordinator {
                 self.groups.contains_key(&*request.group_id)
             }
             GroupRequest::CommitInTransaction { request, .. } => self.groups.contains_key(&*request.group_id),
+            GroupRequest::Share(ShareGroupRequest::AlterOffsets { group, .. }) => self.groups.contains_key(group),
             GroupRequest::MirrorOffsets(request) => self.groups.contains_key(&request.group),
             _ => true,
         }

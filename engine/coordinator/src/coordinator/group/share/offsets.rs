@@ -276,6 +276,10 @@ impl ShareGroup {
             return Err(ErrorCode::UnknownServerError);
         }
         if !partitions.is_empty() {
+            // The coordinator removes an empty group that still has its initial epoch.
+            if self.is_unused() {
+                self.update_epoch(cx, true);
+            }
             self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
         Ok((responses, Initialization { state_epoch: self.epoch, partitions }))

@@ -41,7 +41,7 @@ pub enum ShareGroupRequest {
     },
     /// Lists the partitions for which the share coordinators store a group's delivery state. Holds the group id.
     Partitions(String),
-    /// Starts AlterShareGroupOffsets, which sets new start offsets for an empty group.
+    /// Starts AlterShareGroupOffsets, which sets new start offsets for an empty group. Creates a missing group.
     AlterOffsets {
         /// The group id.
         group: String,
@@ -123,7 +123,11 @@ impl GroupCoordinator {
                 _ => Assignment::new(),
             }),
             ShareGroupRequest::AlterOffsets { group: id, topics } => {
+                if !self.groups.contains_key(&id) {
+                    self.groups.insert(id.clone(), Group::Share(ShareGroup::new(&id)));
+                }
                 let altered = self.with_share_group(context, step, &id, |group, cx| group.alter_offsets(cx, &topics));
+                self.remove_if_unused(&id);
                 ShareGroupReply::AlterOffsets(self.with_error_message(&id, altered))
             }
             ShareGroupRequest::BeginDeleteOffsets { group: id, topics } => {

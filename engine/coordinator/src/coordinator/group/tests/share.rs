@@ -173,6 +173,27 @@ fn failed_initialization_is_retried() {
 }
 
 #[test]
+fn altering_offsets_creates_missing_group() {
+    let mut harness = Harness::new();
+    let alter = |partition_index| {
+        let partition = AlterShareGroupOffsetsRequestPartition { partition_index, start_offset: 5 };
+        let topic = AlterShareGroupOffsetsRequestTopic { topic_name: "t".into(), partitions: vec![partition] };
+        ShareGroupRequest::AlterOffsets { group: "g".to_owned(), topics: vec![topic] }
+    };
+    harness.share(alter(99));
+    assert!(harness.listed().is_empty(), "an unknown partition creates no group");
+    let ShareGroupReply::AlterOffsets(Ok((_, altered))) = harness.share(alter(0)) else {
+        panic!("expected a successful AlterOffsets reply")
+    };
+    assert_eq!(altered.partitions[&T][&0], 5);
+    harness.initialized(&altered, true);
+    harness.restart();
+    assert_eq!(harness.share_heartbeat_error("a", -1, &[]), ErrorCode::UnknownMemberId);
+    let others = harness.share_heartbeat("a", 0, &["t"]).1.expect("the first join initializes the other partitions");
+    assert!(!others.partitions[&T].contains_key(&0), "the altered partition keeps its start offset");
+}
+
+#[test]
 fn altering_and_deleting_offsets_requires_empty_group() {
     let mut harness = Harness::new();
     let initialization = harness.share_heartbeat("a", 0, &["t"]).1.expect("the first join initializes the partitions");

@@ -10,6 +10,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine::coordinator::CoordinatorKind;
 use engine::coordinator::group::GroupError;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use engine::coordinator::share_state::SharePartitionKey;
@@ -220,7 +221,12 @@ pub async fn alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         return reject(ErrorCode::UnsupportedVersion, default_message(ErrorCode::UnsupportedVersion));
     }
     let group = request.group_id.to_string();
-    if let Err(error) = authorize(broker, context, Operation::Read, Resource::Group(&group)) {
+    let may_read = || authorize(broker, context, Operation::Read, Resource::Group(&group));
+    if let Err(error) = may_read() {
+        return reject(error, default_message(error));
+    }
+    // This request can create the cluster's first share group.
+    if let Err(error) = changes::ensure_internal_topic(broker, context, CoordinatorKind::Share, may_read).await? {
         return reject(error, default_message(error));
     }
     let image = broker.image();

@@ -778,6 +778,19 @@ fn offsets_are_described_altered_and_deleted_and_so_is_the_group() {
 }
 
 #[test]
+fn altering_offsets_creates_the_first_share_group() {
+    let (broker, _) = broker(19, 2, 1, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
+        let mut client = Client::connect(&io, address, "c").await;
+        let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };
+        let altered = AlterShareGroupOffsetsRequestTopic { topic_name: "t".into(), partitions: vec![partition] };
+        let alter = AlterShareGroupOffsetsRequest { group_id: "new".into(), topics: vec![altered] };
+        let created = client.request(&alter, 0).await;
+        assert_eq!((created.error_code, created.responses[0].partitions[0].error_code), (0, 0));
+    });
+}
+
+#[test]
 fn offset_requests_for_unknown_groups_and_topics_are_rejected() {
     let (broker, topic) = broker(19, 2, 1, &[EARLIEST]);
     broker.run_client(move |io, address| async move {
@@ -808,11 +821,6 @@ fn offset_requests_for_unknown_groups_and_topics_are_rejected() {
         );
         let unknown = E::GroupIdNotFound.code();
         assert_eq!(client.request(&delete("other", &["t"]), 0).await.error_code, unknown);
-        let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };
-        let altered = AlterShareGroupOffsetsRequestTopic { topic_name: "t".into(), partitions: vec![partition] };
-        let alter = AlterShareGroupOffsetsRequest { group_id: "new".into(), topics: vec![altered] };
-        let created = client.request(&alter, 0).await;
-        assert_eq!((created.error_code, created.responses[0].partitions[0].error_code), (0, 0));
         for (group, error) in [("", E::InvalidGroupId), ("other", E::GroupIdNotFound)] {
             let describe = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
             assert_eq!(client.request(&describe, 1).await.groups[0].error_code, error.code());

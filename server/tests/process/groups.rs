@@ -145,8 +145,6 @@ fn members_of_every_protocol_are_shown_and_block_changes() {
     share_heartbeat("queue", -1);
     cli.ok("group seek queue --to 6 --topic t --yes");
     assert_eq!([column(&cli, "queue", "committed"), column(&cli, "queue", "lag")], [json!([6, 0]), json!([4, 0])]);
-    cli.fails("group copy queue second", 1, "Start and stop one of its consumers first");
-    [0, -1].into_iter().for_each(|epoch| share_heartbeat("second", epoch));
     cli.ok("group copy queue second --yes");
     assert_eq!(column(&cli, "second", "committed"), json!([6, 0]));
     cli.ok("group delete second --topic t --yes");

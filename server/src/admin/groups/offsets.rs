@@ -247,6 +247,7 @@ impl AdminClient {
         let request = AlterShareGroupOffsetsRequest { group_id: group.into(), topics: topics.collect() };
         self.change_idempotent(coordinator(group), &request, 0..=0, |response| {
             let api = ApiKey::AlterShareGroupOffsets;
+            // Older versions of Kafka do not create a missing group.
             if response.error_code == ErrorCode::GroupIdNotFound.code() {
                 let message = format!(
                     "Share group {group} does not exist, and the broker creates it only for a member. Start and stop \

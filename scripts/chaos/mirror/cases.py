@@ -17,6 +17,7 @@ from clients import java_command, java_libs, python_command, read, repeating, sa
 from clients import write, write_with
 from clusters import KAFKA_LIBS, TIMEOUT_S, UNHEALTHY, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
+from open_transactions import end_open_transactions
 
 # In the order of their numbers in a batch's attributes.
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -499,6 +500,8 @@ def flink(lab):
     (lab.work / "stop").touch()
     same("the generator's exit status", generator.process.wait(TIMEOUT_S), 0)
     (count,) = [line for line in generator.printed().splitlines() if line.isdigit()]
+    # The kill of Kafka can leave a committed transaction without its marker.
+    end_open_transactions(source)
     source.fence("*")
     mirror.promote()
     source.kill()

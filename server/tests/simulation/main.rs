@@ -58,8 +58,8 @@ use std::fmt;
 use std::rc::{Rc, Weak};
 
 use engine::io::Instant;
-use engine::io::sim::World;
-use report::{WorkloadSpec, run_seeds};
+use engine::io::sim::{FaultClass, World};
+use report::{WorkloadSpec, any_but_corruption, any_fault, run_seeds};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
@@ -71,21 +71,22 @@ const RECORDS: WorkloadSpec = WorkloadSpec {
     test: "acknowledged_records_are_kept",
     run_seed: seed::run_seed,
     min_acknowledged: seed::MIN_ACKNOWLEDGED,
-    corrupts_disk: true,
+    injects: any_fault,
 };
 /// Groups and transactions.
 const COORDINATORS: WorkloadSpec = WorkloadSpec {
     test: "groups_and_transactions_stay_consistent",
     run_seed: coordinators::run_seed,
     min_acknowledged: coordinators::MIN_ACKNOWLEDGED,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 /// A share group.
 const SHARING: WorkloadSpec = WorkloadSpec {
     test: "share_group_keeps_locks_and_limits",
     run_seed: replicated::sharing::single_node::run_seed,
     min_acknowledged: replicated::sharing::single_node::MIN_ACCEPTED,
-    corrupts_disk: false,
+    // The checker measures lock durations.
+    injects: |class| any_but_corruption(class) && class != FaultClass::ClockJump,
 };
 
 /// A cluster of three brokers.
@@ -93,7 +94,7 @@ const THREE_BROKERS: WorkloadSpec = WorkloadSpec {
     test: "three_brokers_keep_acknowledged_records",
     run_seed: replicated::run_three_brokers,
     min_acknowledged: replicated::MIN_ACKNOWLEDGED,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 /// A cluster of five brokers.
 const FIVE_BROKERS: WorkloadSpec = WorkloadSpec {
@@ -105,6 +106,7 @@ const FIVE_BROKERS: WorkloadSpec = WorkloadSpec {
 const REPAIRS: WorkloadSpec = WorkloadSpec {
     test: "corruption_on_one_replica_is_repaired",
     run_seed: replicated::run_corruption,
+    injects: |class| class == FaultClass::BitFlip,
     ..THREE_BROKERS
 };
 /// A compacted partition whose replicas are reassigned and crash.
@@ -112,7 +114,7 @@ const COMPACTED: WorkloadSpec = WorkloadSpec {
     test: "compacted_replicas_converge",
     run_seed: replicated::compacted::run_seed,
     min_acknowledged: 100,
-    corrupts_disk: false,
+    injects: |class| class == FaultClass::Kill,
 };
 /// Disaster recovery in which one of three voters is forced to continue standalone.
 const UNSAFE_RECOVERY: WorkloadSpec = WorkloadSpec {
@@ -125,13 +127,14 @@ const MOVING_COORDINATORS: WorkloadSpec = WorkloadSpec {
     test: "three_brokers_keep_transactions_and_offsets",
     run_seed: replicated::run_coordinators,
     min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 
 /// Drains, decommissions, rebalances and changes of the replica count on five brokers.
 const OPERATIONS: WorkloadSpec = WorkloadSpec {
     test: "operations_finish_and_keep_records",
     run_seed: replicated::operations::run_seed,
+    injects: |class| any_but_corruption(class) && !matches!(class, FaultClass::NoDescriptors | FaultClass::NoMemory),
     ..MOVING_COORDINATORS
 };
 
@@ -140,7 +143,7 @@ const TIERED: WorkloadSpec = WorkloadSpec {
     test: "tiered_records_survive_store_faults",
     run_seed: replicated::tiered::run_seed,
     min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 
 /// A single node with tiered storage and a faulty store.
@@ -152,7 +155,7 @@ const COMBINED: WorkloadSpec = WorkloadSpec {
     test: "features_work_in_combination",
     run_seed: replicated::combined::run_seed,
     min_acknowledged: replicated::combined::MIN_ACKNOWLEDGED,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 
 /// The combined workload on a cluster that is mirrored, and after a promotion or a failover on its mirror.
@@ -167,7 +170,7 @@ const SCHEMAS: WorkloadSpec = WorkloadSpec {
     test: "registries_never_give_an_id_two_schemas",
     run_seed: replicated::schemas::run_seed,
     min_acknowledged: replicated::schemas::MIN_REGISTERED,
-    corrupts_disk: false,
+    injects: any_but_corruption,
 };
 
 fn env_number(name: &str) -> Option<u64> {
@@ -337,7 +340,7 @@ mod cluster_seeds {
     fn tiered_cluster_recovers_after_force_standalone() {
         let (test, run_seed) =
             ("tiered_cluster_recovers_after_force_standalone", replicated::tiered::scenarios::force_standalone);
-        check_workload(WorkloadSpec { test, run_seed, min_acknowledged: 20, ..TIERED }, 2);
+        check_workload(WorkloadSpec { test, run_seed, min_acknowledged: 20, ..UNSAFE_RECOVERY }, 2);
     }
 
     /// Regression test: a corrupt extent stayed at the end of its segment's file after its offsets were replicated again.

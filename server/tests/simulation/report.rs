@@ -23,8 +23,23 @@ pub(crate) struct WorkloadSpec {
     pub(crate) run_seed: fn(u64) -> Outcome,
     /// Minimum number of acknowledgements for a seed to pass.
     pub(crate) min_acknowledged: u64,
-    /// Whether odd seeds corrupt data at rest.
-    pub(crate) corrupts_disk: bool,
+    /// Returns true for the fault classes that many seeds must trigger.
+    pub(crate) injects: fn(FaultClass) -> bool,
+}
+
+/// Returns true for the faults that a seed can choose. Only the injection tests use planned faults.
+pub(crate) fn any_fault(class: FaultClass) -> bool {
+    class != FaultClass::Planned
+}
+
+/// Like [`any_fault`], but without the corruption of data at rest.
+pub(crate) fn any_but_corruption(class: FaultClass) -> bool {
+    use FaultClass::*;
+    any_fault(class)
+        && !matches!(
+            class,
+            BitFlip | LostWrite | MisdirectedWrite | Unreadable | UnreadableRead | LostFile | ShortenedFile
+        )
 }
 
 /// Minimum number of seeds at which every fault class is required to have fired.
@@ -133,24 +148,6 @@ impl Report {
         }
     }
 
-    /// Returns whether this workload is expected to trigger the fault class.
-    fn expects(&self, class: FaultClass) -> bool {
-        match class {
-            _ if self.kind.test == crate::REPAIRS.test => class == FaultClass::BitFlip,
-            _ if self.kind.test == crate::COMPACTED.test => class == FaultClass::Kill,
-            FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.corrupts_disk,
-            FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.corrupts_disk,
-            FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.corrupts_disk,
-            // The operations workload does not inject these.
-            FaultClass::NoDescriptors | FaultClass::NoMemory => self.kind.test != crate::OPERATIONS.test,
-            // The share group checker measures lock durations.
-            FaultClass::ClockJump => self.kind.test != crate::SHARING.test,
-            // Only the injection tests use planned faults.
-            FaultClass::Planned => false,
-            _ => true,
-        }
-    }
-
     /// Returns the reasons to fail the test: failed seeds, fault classes that never fired, and too many losses
     /// attributed to corruption.
     pub(crate) fn failures(&self) -> Vec<String> {
@@ -159,7 +156,8 @@ impl Report {
             format!("seed {seed}: {} (SEED={seed} cargo test -p corelog --test simulation {test})", failures[0])
         });
         let all_classes = self.seeds >= SEEDS_FOR_COVERAGE;
-        let missing = self.coverage.iter().filter(|(class, times)| *times == 0 && all_classes && self.expects(*class));
+        let missing =
+            self.coverage.iter().filter(|(class, times)| *times == 0 && all_classes && (self.kind.injects)(*class));
         let missing = missing.map(|(class, _)| format!("{class:?} never happened"));
         let excused: u64 = self.excused.values().sum();
         // Allow 2%: one lost segment can hold 1% of the records written by 200 seeds.

@@ -191,20 +191,33 @@ impl MetadataLog {
     /// Reads the log in `directory` without locking, repairing or flushing. The log is stored in two redundant files.
     /// Returns its batches and the names of the files that are corrupt or missing.
     ///
+    /// A running node writes while the files are read, so one copy can seem to miss frames of the other. A copy counts as
+    /// corrupt only if a later read does not find those frames either.
+    ///
     /// # Errors
     /// As for `MetadataLog::open`. A missing log gives [`MetadataLogError::NoHeader`].
     pub async fn inspect(io: &Io, directory: &Path) -> Result<(Vec<Batch>, Vec<&'static str>), MetadataLogError> {
-        let finals = [read_unlocked(io, directory, NAMES[0]).await?, read_unlocked(io, directory, NAMES[1]).await?];
-        let pending =
-            [read_unlocked(io, directory, NEW_NAMES[0]).await?, read_unlocked(io, directory, NEW_NAMES[1]).await?];
-        let (header, merged) = merge_copies(directory, &finals, &pending)?;
-        let is_intact =
-            |copy: &Option<(File, CopyContents)>| copy.as_ref().is_some_and(|(_, copy)| copy.is_intact(&merged));
-        // After a crash between the two renames, the second copy still has its temporary name.
-        let is_older = |copy: &CopyContents| copy.header().is_some_and(|it| it.generation < header.generation);
-        let awaits_rename = |at: usize| is_intact(&pending[at]) && finals[at].iter().all(|(_, copy)| is_older(copy));
-        let corrupt = (0..2).filter(|at| !is_intact(&finals[*at]) && !awaits_rename(*at)).map(|at| NAMES[at]).collect();
-        Ok((merged.batches, corrupt))
+        let with_names = |(merged, corrupt): (MergedLog, Vec<usize>)| {
+            (merged.batches, corrupt.iter().map(|at| NAMES[*at]).collect())
+        };
+        let mut earlier = UnlockedCopies::read(io, directory).await?;
+        for _ in 0..MAX_INSPECT_REPEATS {
+            let mut found = earlier.merge(directory);
+            let is_intact =
+                |found: &Result<(_, Vec<_>), _>| found.as_ref().is_ok_and(|(_, corrupt)| corrupt.is_empty());
+            if !is_intact(&found) && earlier.finals.iter().any(Option::is_some) {
+                let later = UnlockedCopies::read(io, directory).await?;
+                if let Ok((merged, corrupt)) = &mut found {
+                    corrupt.retain(|at| !later.finals[*at].as_ref().is_some_and(|(_, copy)| copy.is_intact(merged)));
+                }
+                if !is_intact(&found) && later.contents().ne(earlier.contents()) {
+                    earlier = later;
+                    continue;
+                }
+            }
+            return found.map(with_names);
+        }
+        earlier.merge(directory).map(with_names)
     }
 
     async fn create(io: &Io, directory: &Path) -> Result<(MetadataLog, Recovered), MetadataLogError> {
@@ -509,6 +522,41 @@ async fn read_unlocked(
     };
     let copy = read_all(io, &file).await.with_path(&path)?;
     Ok(Some((file, copy)))
+}
+
+/// How often [`MetadataLog::inspect`] reads a log again that looks corrupt and keeps changing.
+const MAX_INSPECT_REPEATS: usize = 10;
+
+/// The files of a log that a node may be writing, as they were read one after the other.
+struct UnlockedCopies {
+    finals: [Option<(File, CopyContents)>; 2],
+    /// The files of a compaction that have not been renamed yet.
+    pending: [Option<(File, CopyContents)>; 2],
+}
+
+impl UnlockedCopies {
+    async fn read(io: &Io, directory: &Path) -> Result<UnlockedCopies, MetadataLogError> {
+        let read = |name| read_unlocked(io, directory, name);
+        let finals = [read(NAMES[0]).await?, read(NAMES[1]).await?];
+        Ok(UnlockedCopies { finals, pending: [read(NEW_NAMES[0]).await?, read(NEW_NAMES[1]).await?] })
+    }
+
+    fn contents(&self) -> impl Iterator<Item = Option<&Vec<u8>>> {
+        self.finals.iter().chain(&self.pending).map(|it| it.as_ref().map(|(_, copy)| &copy.bytes))
+    }
+
+    /// Returns the log, and the numbers of the copies that differ from it.
+    fn merge(&self, directory: &Path) -> Result<(MergedLog, Vec<usize>), MetadataLogError> {
+        let UnlockedCopies { finals, pending } = self;
+        let (header, merged) = merge_copies(directory, finals, pending)?;
+        let is_intact =
+            |copy: &Option<(File, CopyContents)>| copy.as_ref().is_some_and(|(_, copy)| copy.is_intact(&merged));
+        // After a crash between the two renames, the second copy still has its temporary name.
+        let is_older = |copy: &CopyContents| copy.header().is_some_and(|it| it.generation < header.generation);
+        let awaits_rename = |at: usize| is_intact(&pending[at]) && finals[at].iter().all(|(_, copy)| is_older(copy));
+        let corrupt = (0..2).filter(|at| !is_intact(&finals[*at]) && !awaits_rename(*at)).collect();
+        Ok((merged, corrupt))
+    }
 }
 
 async fn read_all(io: &Io, file: &File) -> io::Result<CopyContents> {

@@ -454,3 +454,25 @@ fn exhaustion_during_read_is_not_corruption() {
         assert_eq!((found.was_repaired, numbers(&found).len()), (false, 60), "operation {nth}: {:?}", found.repairs);
     }
 }
+
+#[test]
+fn a_log_that_grows_during_its_inspection_is_not_corrupt() {
+    let mut misleading_reads = 0;
+    for seed in 0..20 {
+        let world = World::new(seed, Faults::none());
+        let node = world.add_node();
+        append_some(&world, node, 1);
+        misleading_reads += world.block_on(node, async move |io: Io| {
+            io.spawn(crate::io::Class::Foreground, append_forever(io.clone(), Rc::default()));
+            let mut misleading_reads = 0;
+            for _ in 0..20 {
+                let copies = UnlockedCopies::read(&io, directory()).await.expect("no faults");
+                misleading_reads += usize::from(!copies.merge(directory()).is_ok_and(|it| it.1.is_empty()));
+                let (_, corrupt) = MetadataLog::inspect(&io, directory()).await.expect("the log is intact");
+                assert!(corrupt.is_empty(), "seed {seed}: {corrupt:?}");
+            }
+            misleading_reads
+        });
+    }
+    assert!(misleading_reads > 0, "no read overlapped enough writes");
+}

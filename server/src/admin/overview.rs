@@ -87,7 +87,7 @@ impl AdminClient {
             }
         }
         let mut controller = None;
-        match is_allowed.then(|| hurried.quorum()) {
+        match is_allowed.then(|| hurried.quorum_confirming(&facts.closed_brokers())) {
             None => {}
             Some(Ok(quorum)) => {
                 facts.add_quorum(&quorum);

@@ -1,5 +1,7 @@
 //! The metadata quorum and the feature level `corelog.version`.
 
+use std::time::Duration;
+
 use corelog_broker::addresses::host_and_port;
 use corelog_broker::handlers::quorum::METADATA_TOPIC;
 use engine::metadata::brokers::address;
@@ -21,6 +23,7 @@ use super::routing::omitted;
 /// A node is reported as down if the active controller has not heard from it for this many milliseconds, according to
 /// the timestamps in the DescribeQuorum response.
 const UNRESPONSIVE_AFTER_MS: i64 = 2_000;
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state of the metadata quorum, as reported by the active controller.
 #[derive(Debug, Clone, Serialize)]
@@ -93,6 +96,21 @@ impl AdminClient {
         let partitions = vec![RequestPartitionData { partition_index: 0 }];
         let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
         self.read(Target::Any, &DescribeQuorumRequest { topics }, 1..=2, |response| Quorum::from_response(&response))
+    }
+
+    /// Like [`AdminClient::quorum`], but a node of `doubtful` is responsive only if it reaches the controller during the
+    /// call. This tells a node that is starting from one that has just stopped, and takes up to two seconds.
+    pub(crate) fn quorum_confirming(&self, doubtful: &[i32]) -> AdminResult<Quorum> {
+        let mut quorum = self.quorum()?;
+        for waited_ms in (0..UNRESPONSIVE_AFTER_MS as u64).step_by(CONFIRM_INTERVAL.as_millis() as usize) {
+            let is_unconfirmed = |it: &QuorumNode| it.is_responsive && it.silent_ms.is_some_and(|ms| ms >= waited_ms);
+            if !quorum.nodes.iter().filter(|it| doubtful.contains(&it.id)).any(is_unconfirmed) {
+                break;
+            }
+            super::clock::sleep(CONFIRM_INTERVAL);
+            quorum = self.quorum()?;
+        }
+        Ok(quorum)
     }
 
     /// Sends UpdateFeatures to finalize `corelog.version` at `level`, or only to check that the controller would.

@@ -127,6 +127,11 @@ impl NodeState {
 }
 
 impl NodeFacts {
+    /// Returns true for a broker that is down, starting or stopping.
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_fenced && !self.is_reachable
+    }
+
     pub(in crate::admin) fn roles(&self) -> Vec<&'static str> {
         let controller = if self.has_lost_vote { "controller(lost disk)" } else { "controller" };
         self.address.iter().map(|_| "broker").chain(self.is_voter.then_some(controller)).collect()
@@ -226,6 +231,11 @@ impl Facts {
         }
     }
 
+    /// Returns the brokers that are fenced and accept no clients. Only the controller can tell whether they run.
+    pub(in crate::admin) fn closed_brokers(&self) -> Vec<i32> {
+        self.nodes.iter().filter(|(_, node)| node.is_closed()).map(|(id, _)| *id).collect()
+    }
+
     /// Adds the view of the active controller.
     pub(in crate::admin) fn add_quorum(&mut self, quorum: &Quorum) {
         self.controller = Controller::Active;
@@ -248,6 +258,7 @@ impl Facts {
             _ if node.address.is_none() => NodeState::Down,
             (false, true) => NodeState::Up,
             (true, true) => NodeState::Fenced,
+            (true, false) if node.is_heard => NodeState::Fenced,
             (false, false) if node.is_heard || self.controller == Controller::Unknown => NodeState::Unreachable,
             (_, false) => NodeState::Down,
         }

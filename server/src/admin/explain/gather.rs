@@ -174,9 +174,9 @@ impl<'c> Survey<'c> {
         }
         let mut survey = Survey {
             admin,
+            quorum: admin.quorum_confirming(&facts.closed_brokers()),
             facts,
             cluster_id: cluster.cluster_id,
-            quorum: admin.quorum(),
             topics: Vec::new(),
             essential_error: None,
             needs_all_topics: true,

@@ -433,6 +433,5 @@ impl Node<'_> {
 
 /// Returns true if node `id` is a voter that takes part in the quorum.
 pub(super) fn can_vote(facts: &Facts, id: i32) -> bool {
-    let is_voting = facts.nodes.get(&id).is_some_and(|it| it.is_voter && it.is_heard && !it.has_lost_vote);
-    is_voting && facts.state(id) != NodeState::Down
+    facts.nodes.get(&id).is_some_and(|it| it.is_voter && it.is_heard && !it.has_lost_vote && !it.is_closed())
 }

@@ -79,7 +79,8 @@ fn the_state_of_a_node_combines_the_views_of_the_client_and_the_controller() {
         (false, false, true, Cause::NodeUnreachable),
         (false, false, false, Cause::NodeDown),
         (true, true, false, Cause::NodeFenced),
-        (true, false, true, Cause::NodeDown),
+        (true, false, true, Cause::NodeFenced),
+        (true, false, false, Cause::NodeDown),
     ] {
         let mut facts = cluster(0);
         *node(&mut facts, 1) =

@@ -130,7 +130,8 @@ fn list_hanging(client: &ClientArgs, admin: &AdminClient, topic: Option<&str>) -
             true => String::new(),
             false => {
                 let head = ["PARTITION", "PRODUCER", "EPOCH", "FIRST OFFSET", "BLOCKED", "LAST RECORD"];
-                let remedy = "Abort each with `corelog txn abort --partition PARTITION --producer-id PRODUCER`.";
+                let remedy = "Abort each with `corelog txn abort --partition PARTITION --producer-id PRODUCER`.\n\
+                              That discards its records. Save them first if its producer may have committed it.";
                 format!("{}\n\n{remedy}", table(head, list.transactions.iter().map(row)))
             }
         }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use engine::io::{DiskSpace, linux};
 use engine::limits::{
-    JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE, disk_full_threshold,
+    JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE, MIN_MEMORY_PER_NODE,
+    disk_full_threshold,
 };
 use engine::node::{MaxDisk, NodeConfig};
 
@@ -40,7 +41,7 @@ pub fn dev_memory(available: u64, shards: u64) -> u64 {
 
 /// Returns the default `--memory` in bytes for `shards` shards, if the process may use `available` bytes.
 pub fn default_memory(available: u64, shards: u64) -> u64 {
-    (available / 2).min(MEMORY_PER_SHARD * shards).max(MIN_MEMORY_PER_CORE * shards)
+    (available / 2).min(MEMORY_PER_SHARD * shards).max(MIN_MEMORY_PER_CORE * shards).max(MIN_MEMORY_PER_NODE)
 }
 
 /// Returns the largest number of shards to run by default, at least 1, and the name of the setting that limits it.

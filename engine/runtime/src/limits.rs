@@ -6,6 +6,9 @@ use std::time::Duration;
 /// that part still fits a Produce request with one batch of the default maximum size.
 pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
+/// Minimum memory of a node, in bytes. The program itself takes most of it.
+pub const MIN_MEMORY_PER_NODE: u64 = 64 << 20;
+
 /// The bytes of a node's memory that no single use can have: the program, its threads, and a minimum of caches and
 /// ordinary requests.
 pub(crate) const PROCESS_OVERHEAD_BYTES: usize = 48 << 20;

@@ -312,7 +312,7 @@ impl MemoryBudget {
             (memory / TOTAL_SHARES * class_shares(class)) as usize
         });
         let budget = MemoryBudget::with_limits(limits);
-        budget.join(Allowance::new(memory_bytes.max(MIN_MEMORY_PER_CORE)), 1);
+        budget.join(Allowance::new(memory_bytes), 1);
         budget
     }
 
@@ -426,7 +426,14 @@ impl MemoryBudget {
     /// Returns the bytes that can still be reserved in the memory category `class`.
     #[inline]
     pub fn available(&self, class: Class) -> usize {
-        self.limit(class).saturating_sub(self.used(class))
+        let in_class = self.limit(class).saturating_sub(self.used(class));
+        if class.is_pinned() { in_class.min(self.0.allowance.borrow().left_for_state().unwrap_or(0)) } else { in_class }
+    }
+
+    /// Returns false while oversized uses leave no memory for new long-lived state, such as a connection.
+    #[inline]
+    pub fn admits_state(&self) -> bool {
+        self.0.allowance.borrow().left_for_state().is_some()
     }
 
     /// Returns how many bytes are budgeted for requests, responses and similar uses, but currently unused. The record

@@ -27,7 +27,7 @@ const MAX_DURATION: Duration = Duration::from_secs(3);
 const READ_BYTES: usize = 1 << 20;
 /// The pause after a read that has returned nothing, such as one from a remote tier.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The most bytes that the records of one batch may have after decompression.
+/// The most bytes that the records of one batch may have after decompression. A small node allows less.
 const MAX_PLAIN_BYTES: usize = 16 << 20;
 /// The size of the fields of a batch that its CRC does not cover.
 const UNCOVERED_BYTES: usize = 21;
@@ -79,10 +79,12 @@ pub(super) async fn read(
         };
         digests.start = part.start;
         digests.end = part.end;
+        let max_plain_bytes = MAX_PLAIN_BYTES.min(mirroring.core.memory_budget().allowance().max_bytes() / 4);
         // The decompressor's window is at most as large as its output.
-        let _work = request.of_records.then(|| mirroring.memory.for_work(2 * MAX_PLAIN_BYTES)).transpose()?;
+        let _work = request.of_records.then(|| mirroring.memory.for_work(2 * max_plain_bytes)).transpose()?;
         let of_records = request.of_records;
-        digests = io.spawn_blocking(move || add_part(&mut digests, &part, of_records).map(|()| digests)).await??;
+        let add = move || add_part(&mut digests, &part, of_records, max_plain_bytes).map(|()| digests);
+        digests = io.spawn_blocking(add).await??;
         let is_full = digests.batches.len() + digests.records.len() >= MAX_DIGESTS;
         if is_full || digests.next_offset >= digests.end || io.now() >= until {
             return Ok(digests);
@@ -154,7 +156,7 @@ fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// Adds the digests of `part` until there are [`MAX_DIGESTS`]. May take long, because it decompresses.
-fn add_part(digests: &mut Digests, part: &Part, of_records: bool) -> Result<()> {
+fn add_part(digests: &mut Digests, part: &Part, of_records: bool, max_plain_bytes: usize) -> Result<()> {
     let mut upcoming = BTreeSet::from_iter(part.aborted.iter().map(|(producer, first)| (*first, *producer)));
     let mut aborting = BTreeSet::new();
     let mut scratch = Scratch::new();
@@ -178,7 +180,7 @@ fn add_part(digests: &mut Digests, part: &Part, of_records: bool) -> Result<()> 
             }
         } else if !(attributes.is_transactional() && aborting.contains(&batch.producer_id())) {
             let unreadable = || format!("cannot decode the batch at offset {}", batch.base_offset());
-            for record in batch.records(&mut scratch, &mut plain, MAX_PLAIN_BYTES).with_context(unreadable)? {
+            for record in batch.records(&mut scratch, &mut plain, max_plain_bytes).with_context(unreadable)? {
                 let record = record.with_context(unreadable)?;
                 let offset = batch.base_offset().saturating_add(record.offset_delta.into());
                 let Some(key) = record.key.filter(|_| offset >= digests.next_offset) else { continue };

@@ -62,7 +62,7 @@ fn oversized_batch_gets_its_append_time_and_releases_its_memory() {
 fn waiting_batch_does_not_block_the_holder_of_the_allowance() {
     let broker = start(BypassPolicy::Off, &[]);
     let allowance = broker.core.memory_budget().allowance();
-    let permit = broker.block_on(|_| allowance.acquire(20 * MIB));
+    let permit = broker.block_on(|_| allowance.acquire(allowance.max_bytes() / 2));
     let produce = |partition, records| Produce {
         origin: (0, partition as u64),
         ..broker.produce_request(-1, vec![ProducePart { id: broker.id(partition), records, guard: None }])

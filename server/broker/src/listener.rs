@@ -233,7 +233,7 @@ async fn wait_for_capacity(broker: &Broker, index: usize) {
     if full() {
         broker.io().stats().limits[Limit::Connections].count_reached(1);
     }
-    while full() && !broker.is_stopping() {
+    while (full() || !broker.core.memory_budget().admits_state()) && !broker.is_stopping() {
         broker.io().sleep(limits::ACCEPT_PAUSE).await;
     }
 }

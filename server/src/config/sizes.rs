@@ -1,6 +1,6 @@
 //! Parses the flags that take a size, and checks the memory and descriptor limits of the process against them.
 
-use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
+use engine::limits::{MIN_MEMORY_PER_CORE, MIN_MEMORY_PER_NODE, RUNTIME_DESCRIPTORS};
 use engine::node::MaxDisk;
 
 /// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
@@ -93,7 +93,7 @@ pub(super) fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
 /// # Errors
 /// A message that states the violated limit.
 pub fn check_memory(bytes: u64, shards: u64, max: u64) -> Result<u64, String> {
-    let min = MIN_MEMORY_PER_CORE * shards;
+    let min = MIN_MEMORY_PER_NODE.max(MIN_MEMORY_PER_CORE * shards);
     if bytes > max {
         return Err(format!(
             "--memory is {}MiB, but only {}MiB is available to this process; reduce --memory",
@@ -104,9 +104,14 @@ pub fn check_memory(bytes: u64, shards: u64, max: u64) -> Result<u64, String> {
     if bytes >= min {
         return Ok(bytes);
     }
-    let cores_need = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
+    if min == MIN_MEMORY_PER_NODE {
+        return Err(format!(
+            "--memory is {bytes} bytes, but a node needs at least {}MiB; increase --memory",
+            min >> 20
+        ));
+    }
     Err(format!(
-        "--memory is {bytes} bytes, but {cores_need} at least {}MiB; increase --memory, or use fewer --cores",
+        "--memory is {bytes} bytes, but {shards} cores need at least {}MiB; increase --memory, or use fewer --cores",
         min >> 20
     ))
 }

@@ -251,9 +251,9 @@ fn insufficient_memory_error_states_the_minimum() {
     let enough_memory = |bytes, shards| check_memory(bytes, shards, 1 << 30);
     assert_eq!(enough_memory(64 << 20, 2), Ok(64 << 20));
     assert!(enough_memory(2 << 30, 2).expect_err("more than the available memory is rejected").contains("1024MiB"));
-    let rejected = enough_memory((64 << 20) - 1, 2).expect_err("too little memory is rejected");
-    assert!(rejected.contains("64MiB") && rejected.contains("2 cores") && rejected.contains("--cores"), "{rejected}");
-    assert!(enough_memory(1, 1).expect_err("too little memory is rejected").contains("32MiB"));
+    let rejected = enough_memory((96 << 20) - 1, 3).expect_err("too little memory is rejected");
+    assert!(rejected.contains("96MiB") && rejected.contains("3 cores") && rejected.contains("--cores"), "{rejected}");
+    assert!(enough_memory(32 << 20, 1).expect_err("too little memory is rejected").contains("64MiB"));
 }
 
 #[test]

@@ -5,11 +5,17 @@ use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
 use engine::protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse};
 use engine::record::BatchBuilder;
 
-use crate::broker::{Broker, Folder};
+use crate::broker::{Broker, Folder, unsized_command};
 use crate::client::{Client, TOPIC};
 
 const MAX_MESSAGE_BYTES: &str = "41943040";
 const BATCH_BYTES: usize = (16 << 20) + 1;
+
+fn start(folder: &Folder) -> Broker {
+    let mut command = unsized_command(folder);
+    command.args(["--memory", "128MiB", "--journal", "16MiB", "--listen", "127.0.0.1:0", "--http", "off"]);
+    Broker::spawn(folder, &mut command).expect("the broker starts")
+}
 
 /// Builds a batch of exactly `bytes` bytes.
 fn batch(bytes: usize) -> Vec<u8> {
@@ -40,7 +46,7 @@ fn read(client: &mut Client, fetch_offset: i64) -> Vec<u8> {
 #[test]
 fn batch_larger_than_journal_file_is_durable() {
     let folder = Folder::new("large-batches");
-    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let broker = start(&folder);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
     let config = CreatableTopicConfig { name: "max.message.bytes".into(), value: Some(MAX_MESSAGE_BYTES.into()) };
     let topic = CreatableTopic {
@@ -60,7 +66,7 @@ fn batch_larger_than_journal_file_is_durable() {
     }
     drop(broker);
 
-    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let broker = start(&folder);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
     for offset in [0, 2] {
         let found = read(&mut client, offset);

@@ -238,18 +238,29 @@ fn recompression_takes_turns() {
 fn what_can_never_fit_is_refused_with_the_remedy() {
     let node = Node::start("never-fits", 1, 64, 1, &[]);
     let too_large = ErrorCode::MessageTooLarge.code();
-    for batch in [zstd_batch(1_100, usize::MAX), plain_batch(30 * MIB)] {
+    for batch in [zstd_batch(1_100, usize::MAX), plain_batch(12 * MIB)] {
         assert_eq!(node.client(0).produce_batch(batch).expect("the broker responds").0, too_large);
     }
     node.broker.await_log("raise --memory, or make the producer send smaller batches");
-    assert!(node.client(0).produce_batch(plain_batch(60 * MIB)).is_err());
+    assert!(node.client(0).produce_batch(plain_batch(20 * MIB)).is_err());
     node.broker.await_log("raise --memory, or lower the client's max.request.size");
     produce(&mut node.client(0), &zstd_batch(8, usize::MAX));
 }
 
 #[test]
+fn the_smallest_node_stays_within_memory_with_batches_of_any_size() {
+    let node = Node::start("smallest-node", 2, 64, 2, &[]);
+    let ordinary = plain_batch(MIB - 8192);
+    node.on_all("ordinary load", |client| (0..20).for_each(|_| produce(client, &ordinary)));
+    node.on_all("the largest batch", |client| produce(client, &plain_batch(7 * MIB)));
+    for mib in [15, 19, 39] {
+        node.on_all("larger batches", |client| drop(client.produce_batch(plain_batch(mib * MIB))));
+    }
+}
+
+#[test]
 fn stalled_clients_lose_their_turn() {
-    let node = Node::start("stalled-turn", 2, 96, 1, &[]);
+    let node = Node::start("stalled-turn", 2, 102, 1, &[]);
     let batch = plain_batch(26 * MIB);
     let mut sender = node.client(0);
     let frame = sender.frame(&produce_request(batch.clone()), 12);

@@ -43,8 +43,8 @@ fn create(cluster: &Cluster, topics: Vec<CreatableTopic<'static>>) -> i16 {
 fn an_internal_topic_exempts_only_its_usual_configs() {
     let cluster = start(158);
     // One request with all the configs would exceed the working memory of this small node.
-    assert_eq!(create(&cluster, (0..20).map(|number| topic(&format!("s{number}"), 60_000)).collect()), 0);
-    let large = (0..40).map(|number| topic(&format!("t{number}"), 60_000));
+    assert_eq!(create(&cluster, (0..30).map(|number| topic(&format!("s{number}"), 60_000)).collect()), 0);
+    let large = (0..30).map(|number| topic(&format!("t{number}"), 60_000));
     assert_eq!(create(&cluster, large.chain([topic("__share_group_state", 0)]).collect()), REFUSED);
     assert!((0..90).any(|number| create(&cluster, vec![topic(&format!("t{number}"), 60_000)]) == REFUSED));
     assert_eq!(create(&cluster, vec![topic("__transaction_state", 65_000)]), REFUSED);

@@ -2,7 +2,8 @@
 //!
 //! A use is *oversized* if it exceeds [`super::MemoryBudget::oversized_bytes`]. Oversized uses of all cores take turns,
 //! in arrival order. They run together while they fit into a quarter of the node's memory, and a larger one runs alone.
-//! The shards shrink their caches by the granted amount before such a use begins; see [`CacheWatch`].
+//! The shards shrink their caches by the granted amount before such a use begins; see [`CacheWatch`]. Long-lived
+//! state cannot shrink, so it must not grow into that memory; see [`Allowance::left_for_state`].
 //!
 //! ```ignore
 //! let allowance = core.memory_budget().allowance();
@@ -36,10 +37,13 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use crate::costs::Gauge;
-use crate::limits::PROCESS_OVERHEAD_BYTES;
+use crate::limits::{MIN_MEMORY_PER_NODE, PROCESS_OVERHEAD_BYTES};
 
 /// Oversized uses run together while they fit into the node's memory divided by this number.
 const CONCURRENT_DIVISOR: usize = 4;
+/// New clients count as waiting while less than the capacity divided by this number is left for their state. That is
+/// more than the coordinators reserve for existing clients.
+const MIN_LEFT_DIVISOR: usize = 16;
 /// The bytes of long-lived state that [`PROCESS_OVERHEAD_BYTES`] includes.
 const PINNED_IN_OVERHEAD_BYTES: usize = 8 << 20;
 
@@ -48,9 +52,14 @@ const PINNED_IN_OVERHEAD_BYTES: usize = 8 << 20;
 pub struct Allowance(Arc<Shared>);
 
 struct Shared {
-    node_bytes: usize,
+    /// The most bytes that one use can have on a node with little long-lived state.
+    capacity: usize,
+    /// The bytes up to which uses run together. The caches alone can give up this much.
+    concurrent_bytes: usize,
     /// A copy of [`State::used`], which the data path reads without the lock.
     used: AtomicUsize,
+    /// A copy of [`State::promised`].
+    promised: AtomicUsize,
     /// The bytes of long-lived state on all cores.
     pinned: AtomicUsize,
     state: Mutex<State>,
@@ -102,6 +111,17 @@ struct Waiter {
     kind: Kind,
     bytes: usize,
     waker: Option<Waker>,
+}
+
+impl Waiter {
+    /// Returns the id of the permit that the waiting task already holds.
+    fn parent(&self) -> Option<u64> {
+        match self.kind {
+            Kind::Extension(id) => Some(id),
+            Kind::Working(frame) => frame,
+            Kind::Ordinary | Kind::Receive | Kind::Send | Kind::Forced | Kind::Passive => None,
+        }
+    }
 }
 
 struct Holder {
@@ -160,15 +180,17 @@ impl State {
         self.holders.values().filter(|it| it.kind == Kind::Passive).map(|it| it.bytes).sum()
     }
 
+    /// Returns the bytes that the holders need now, or that the largest waiter needs in its turn, whichever is more.
+    fn promised(&self, concurrent_bytes: usize) -> usize {
+        let held = self.holders.values().filter(|it| it.kind != Kind::Forced).map(|it| it.bytes).sum();
+        let of_parent = |waiter: &Waiter| Some(self.holders.get(&waiter.parent()?)?.bytes.max(concurrent_bytes));
+        self.waiters.values().map(|it| it.bytes.saturating_add(of_parent(it).unwrap_or(0))).fold(held, usize::max)
+    }
+
     /// Returns true if every holder waits for an extension, so that none will release memory.
     fn are_all_holders_waiting(&self) -> bool {
-        let parent = |waiter: &Waiter| match waiter.kind {
-            Kind::Extension(id) => Some(id),
-            Kind::Working(frame) => frame,
-            Kind::Ordinary | Kind::Receive | Kind::Send | Kind::Forced | Kind::Passive => None,
-        };
         let overtaking = self.waiters.values().take_while(|waiter| waiter.kind != Kind::Ordinary);
-        let parents: BTreeSet<u64> = overtaking.filter_map(parent).collect();
+        let parents: BTreeSet<u64> = overtaking.filter_map(Waiter::parent).collect();
         self.holders.iter().all(|(id, holder)| holder.kind == Kind::Passive || parents.contains(id))
     }
 
@@ -224,9 +246,13 @@ impl State {
 impl Allowance {
     /// Creates the allowance of a node with `node_bytes` of memory.
     pub fn new(node_bytes: u64) -> Allowance {
-        let node_bytes = node_bytes as usize;
+        let node_bytes = node_bytes.max(MIN_MEMORY_PER_NODE) as usize;
+        let capacity = node_bytes - PROCESS_OVERHEAD_BYTES;
         Allowance(Arc::new(Shared {
-            node_bytes,
+            capacity,
+            // On a small node, the frames must leave memory for their extensions.
+            concurrent_bytes: (node_bytes / CONCURRENT_DIVISOR).min(capacity / 2),
+            promised: AtomicUsize::new(0),
             used: AtomicUsize::new(0),
             pinned: AtomicUsize::new(0),
             state: Mutex::default(),
@@ -236,10 +262,20 @@ impl Allowance {
     /// Returns the most bytes that one use can have beside the node's long-lived state. Reject work that needs more.
     #[inline]
     pub fn max_bytes(&self) -> usize {
-        let node_bytes = self.0.node_bytes;
         let pinned = self.0.pinned.load(Ordering::Relaxed).saturating_sub(PINNED_IN_OVERHEAD_BYTES);
-        let when_empty = node_bytes.saturating_sub(PROCESS_OVERHEAD_BYTES).max(node_bytes / 8 * 5);
-        when_empty.saturating_sub(pinned).max(node_bytes / CONCURRENT_DIVISOR)
+        self.0.capacity.saturating_sub(pinned).max(self.0.concurrent_bytes)
+    }
+
+    /// Returns the bytes by which long-lived state can grow beside the granted and the waiting uses, or `None` if it is
+    /// already too large for them.
+    #[inline]
+    pub(super) fn left_for_state(&self) -> Option<usize> {
+        let promised = self.0.promised.load(Ordering::Relaxed);
+        if promised <= self.0.concurrent_bytes {
+            return Some(usize::MAX);
+        }
+        let max_pinned = self.0.capacity.saturating_sub(promised) + PINNED_IN_OVERHEAD_BYTES;
+        max_pinned.checked_sub(self.0.pinned.load(Ordering::Relaxed))
     }
 
     /// Records that some long-lived state has changed its size from `old` to `new` bytes.
@@ -251,7 +287,7 @@ impl Allowance {
     /// work must also fit beside the other buffers that were granted together with that one.
     #[inline]
     pub fn max_for(&self, data: &[u8]) -> usize {
-        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let concurrent_bytes = self.0.concurrent_bytes;
         let held = self.inspect(|state| state.holder_of(data)).map_or(0, |(_, bytes)| bytes.max(concurrent_bytes));
         self.max_bytes().saturating_sub(held)
     }
@@ -262,10 +298,11 @@ impl Allowance {
         self.0.used.load(Ordering::Relaxed)
     }
 
-    /// Returns true if a claim is waiting for the current holders.
+    /// Returns true if a claim is waiting for the current holders, or if they leave new clients almost no memory.
     #[inline]
     pub fn has_waiters(&self) -> bool {
-        self.used() > 0 && self.inspect(|state| !state.waiters.is_empty())
+        let blocks_clients = || self.left_for_state().is_none_or(|left| left < self.0.capacity / MIN_LEFT_DIVISOR);
+        self.used() > 0 && (blocks_clients() || self.inspect(|state| !state.waiters.is_empty()))
     }
 
     /// Returns true if `data` lies in a buffer to which a permit is attached.
@@ -318,7 +355,7 @@ impl Allowance {
     pub fn try_acquire_passive(&self, bytes: usize) -> Option<Permit> {
         let id = self.update(|state| {
             let passive = state.passive_bytes();
-            let has_turn = passive == 0 || passive + bytes <= self.0.node_bytes / CONCURRENT_DIVISOR;
+            let has_turn = passive == 0 || passive + bytes <= self.0.concurrent_bytes;
             let fits = state.used + bytes <= self.max_bytes() || state.holders.is_empty();
             (has_turn && fits).then(|| {
                 let id = state.next_id();
@@ -369,7 +406,7 @@ impl Allowance {
 
     /// Calls `change`, grants the claims that fit afterwards, and wakes the tasks that can proceed.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let concurrent_bytes = self.0.node_bytes / CONCURRENT_DIVISOR;
+        let concurrent_bytes = self.0.concurrent_bytes;
         let (result, woken) = self.inspect(|state| {
             let result = change(state);
             while let Some(position) = state.next_to_grant(concurrent_bytes, self.max_bytes()) {
@@ -386,6 +423,7 @@ impl Allowance {
             let ready = state.holders.values_mut().filter(|holder| holder.awaited_grant <= confirmed);
             state.woken.extend(ready.filter_map(|holder| holder.waker.take()));
             Gauge::ChargedBytes.resize(self.0.used.swap(state.used, Ordering::Relaxed), state.used);
+            self.0.promised.store(state.promised(concurrent_bytes), Ordering::Relaxed);
             (result, std::mem::take(&mut state.woken))
         });
         woken.into_iter().for_each(Waker::wake);
@@ -625,6 +663,27 @@ mod tests {
         assert_eq!(budget.allowance().max_bytes(), when_empty - 50 * MIB);
         drop(groups);
         assert_eq!(budget.allowance().max_bytes(), when_empty);
+    }
+
+    #[test]
+    fn long_lived_state_does_not_grow_into_a_granted_or_waiting_use() {
+        let budget = MemoryBudget::new(256 << 20);
+        let allowance = budget.allowance();
+        let when_idle = budget.available(Class::Groups);
+        let first = frame(&allowance, 60 * MIB);
+        assert_eq!(budget.available(Class::Groups), when_idle);
+        let mut claim = allowance.acquire(allowance.max_bytes() - 10 * MIB);
+        assert_eq!(budget.available(Class::Groups), 10 * MIB + PINNED_IN_OVERHEAD_BYTES);
+        drop(first);
+        let permit = poll(&mut claim).expect("no other holder is left");
+        assert!(!allowance.has_waiters());
+        let _groups = budget.try_reserve(Class::Groups, budget.available(Class::Groups));
+        assert_eq!(budget.available(Class::Transactions), 0);
+        assert!(allowance.has_waiters(), "a slow client must lose its turn");
+        let _connection = budget.try_reserve(Class::Connections, 1);
+        assert!(!budget.admits_state());
+        drop(permit);
+        assert!(budget.admits_state() && budget.available(Class::Transactions) > 0);
     }
 
     #[test]

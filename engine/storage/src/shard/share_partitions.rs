@@ -234,7 +234,7 @@ impl Shares {
         GroupRules {
             rules: SharePartitionConfig {
                 max_deliveries: i16::try_from(number("share.delivery.count.limit")).unwrap_or(i16::MAX),
-                max_in_flight: if self.holds_less_than_part(2) {
+                max_in_flight: if self.holds_less_than_part(2) && self.context.memory_budget.admits_state() {
                     number("share.partition.max.record.locks")
                 } else {
                     1

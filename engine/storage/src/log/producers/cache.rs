@@ -50,6 +50,7 @@ struct Inner {
 
 struct CoreBudget {
     io: Io,
+    memory: MemoryBudget,
     limit: usize,
     reservation: RefCell<Reservation>,
 }
@@ -87,7 +88,8 @@ impl ProducerMemory {
     /// `Producers`.
     pub(crate) fn new(io: Io, memory: &MemoryBudget, retry_window: Duration) -> ProducerMemory {
         let limit = memory.limit(Class::Producers);
-        let core = CoreBudget { io, limit, reservation: RefCell::new(memory.empty_reservation(Class::Producers)) };
+        let reservation = RefCell::new(memory.empty_reservation(Class::Producers));
+        let core = CoreBudget { io, memory: memory.clone(), limit, reservation };
         ProducerMemory(Rc::new(Inner { core: Some(core), retry_window, ..Inner::default() }))
     }
 
@@ -138,7 +140,7 @@ impl ProducerMemory {
             return true;
         }
         self.end_protection(self.now());
-        let is_admitted = self.0.protected.get() < core.max_protected();
+        let is_admitted = self.0.protected.get() < core.max_protected() && core.memory.admits_state();
         if !is_admitted {
             core.io.stats().limits[Limit::ProducerBytes].count_reached(1);
         }

@@ -21,7 +21,7 @@ impl Shares {
     /// # Errors
     /// NOT_LEADER_OR_FOLLOWER, which clients retry, if there is no memory for it.
     pub(super) fn load_share(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<(), ErrorCode> {
-        if !self.holds_less_than_part(2) {
+        if !self.holds_less_than_part(2) || !self.context.memory_budget.admits_state() {
             self.context.io.stats().limits[Limit::GroupBytes].count_reached(1);
             return Err(ErrorCode::NotLeaderOrFollower);
         }

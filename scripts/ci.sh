@@ -18,7 +18,7 @@ step_packages() {
     openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux
 }
 step_format() { "$CARGO" fmt --all --check; }
-step_test() { test_unprivileged --workspace; }
+step_test() { RUSTC_WRAPPER=$PWD/scripts/lib/unoptimized-tests.sh test_unprivileged --workspace; }
 step_build() { "$CARGO" build --release --package corelog; }
 step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }

@@ -54,7 +54,7 @@ pub struct Allowance(Arc<Shared>);
 struct Shared {
     /// The most bytes that one use can have on a node with little long-lived state.
     capacity: usize,
-    /// The bytes up to which uses run together. The caches alone can give up this much.
+    /// Oversized uses run together up to this many bytes. Shrinking the caches frees that much.
     concurrent_bytes: usize,
     /// A copy of [`State::used`], which the data path reads without the lock.
     used: AtomicUsize,

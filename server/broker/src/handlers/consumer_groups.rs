@@ -13,7 +13,7 @@ use engine::protocol::messages::consumer_group_heartbeat::{
 };
 use engine::protocol::{ErrorCode, IntoStatic, Shared};
 
-use super::groups::{authorize_and_send, client, describe_each_group, rejection_code};
+use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize, authorized_operations, visible_topics};
 use crate::request::{ConnectionError, RequestContext, Response};
@@ -66,6 +66,8 @@ fn random_id(broker: &Broker) -> String {
     let bits = u128::from(broker.io().random_u64()) << 64 | u128::from(broker.io().random_u64());
     engine::protocol::Uuid(bits.to_be_bytes()).to_string()
 }
+
+impl GroupDescription for DescribedGroup<'_> {}
 
 /// Handles ConsumerGroupDescribe: returns the state and members of each group.
 ///

@@ -39,6 +39,17 @@ const GROUP_NOT_FOUND_VERSION: i16 = 6;
 /// the group's id and protocol names count, each before and after encoding.
 const MAX_REPEATED_GROUP_BYTES: usize = 16 << 10;
 
+/// A group's entry in the response of a describe API.
+pub(super) trait GroupDescription: Clone {
+    /// Returns the most memory in bytes that a clone and its encoding need, for a group that uses `group_bytes`. The
+    /// default is valid only if the protocol's schema declares every array of the entry as `shared`.
+    fn clone_bytes(group_bytes: usize) -> usize {
+        group_bytes.min(MAX_REPEATED_GROUP_BYTES)
+    }
+}
+
+impl GroupDescription for DescribedGroup<'_> {}
+
 /// Authorizes `operation` on `group`, then sends `request` to the group's coordinator. A denial is returned as an error
 /// reply.
 pub(super) async fn authorize_and_send(
@@ -222,7 +233,7 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
 /// `finish` post-processes each description. A group that is listed several times is described and post-processed only
 /// once. The groups that exceed the working memory get COORDINATOR_LOAD_IN_PROGRESS, so that clients ask for them
 /// again.
-pub(super) async fn describe_each_group<'k, T: Clone>(
+pub(super) async fn describe_each_group<'k, T: GroupDescription>(
     broker: &Broker,
     context: &RequestContext,
     ids: impl Iterator<Item = &'k str>,
@@ -248,7 +259,7 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
     let mut fitting = 0;
     let admit = |position: &usize| {
         let is_first = *position == fitting;
-        let size = if is_first { sizes[*position] } else { sizes[*position].min(MAX_REPEATED_GROUP_BYTES) };
+        let size = if is_first { sizes[*position] } else { T::clone_bytes(sizes[*position]) };
         let fits = *position <= fitting && (bytes == 0 || bytes + size <= max_bytes);
         if fits {
             bytes += size;

@@ -19,7 +19,7 @@ use engine::protocol::messages::share_group_describe::{
 use engine::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use engine::protocol::{ErrorCode, IntoStatic, Str};
 
-use super::groups::{client, describe_each_group};
+use super::groups::{GroupDescription, client, describe_each_group};
 use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize, authorized_operations};
 use crate::handlers::changes;
@@ -98,6 +98,8 @@ async fn create_dead_letter_queue(broker: &Broker, context: &RequestContext, gro
     changes::submit(broker, context, ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false })
         .await;
 }
+
+impl GroupDescription for DescribedGroup<'_> {}
 
 /// Handles ShareGroupDescribe: returns the state and members of each share group.
 ///

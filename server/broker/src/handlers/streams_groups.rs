@@ -20,7 +20,7 @@ use engine::protocol::messages::streams_group_describe::{
 };
 use engine::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, Topology};
 
-use super::groups::{authorize_and_send, client, describe_each_group, rejection_code};
+use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use super::topics::{MutationQuota, creation_bytes};
 use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize, authorized_operations};
@@ -150,6 +150,13 @@ async fn create_topics(
     let reasons = reasons.map(|(name, it)| format!("{name} ({})", it.message.as_deref().unwrap_or(it.error.name())));
     failures.extend(some_of(reasons, ", ").map(|reasons| format!("; Creation failed: {reasons}.")));
     Ok(failures)
+}
+
+impl GroupDescription for DescribedGroup<'_> {
+    /// Each clone has its own members and topology.
+    fn clone_bytes(group_bytes: usize) -> usize {
+        2 * group_bytes
+    }
 }
 
 /// Handles StreamsGroupDescribe: returns the state, topology and members of each group.

@@ -268,3 +268,21 @@ fn a_stopped_classic_application_keeps_its_offsets() {
         assert_eq!(client.request(&request, 7).await.topics[0].partitions[0].committed_offset, 7);
     });
 }
+
+#[test]
+fn describe_counts_every_copy_of_a_repeated_group() {
+    const MEMORY_BYTES: usize = 256 << 20;
+    const CLIENT_ID_BYTES: usize = 32_000;
+    TestBroker::with_memory(1, MEMORY_BYTES as u64, &[]).run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, &"c".repeat(CLIENT_ID_BYTES)).await;
+        find_coordinator(&mut client).await;
+        Member::new("a").heartbeat(&mut client).await;
+        let request = StreamsGroupDescribeRequest { group_ids: vec!["g".into(); 10_000], ..Default::default() };
+        let groups = client.request(&request, 0).await.groups;
+        let described = groups.iter().filter(|group| group.members.len() == 1).count();
+        // A request may use half of the memory, and holds each copy before and after encoding.
+        let max_copies = MEMORY_BYTES / 2 / (2 * CLIENT_ID_BYTES);
+        assert!((2..max_copies).contains(&described), "{described} descriptions");
+        assert_eq!(groups[9_999].error_code, E::CoordinatorLoadInProgress.code());
+    });
+}

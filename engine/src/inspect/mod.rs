@@ -22,7 +22,7 @@ use crate::log::recovery;
 use crate::log::recovery::checkpoint::{self, CheckpointContents};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::node::journal_dir;
+use crate::node::{check_recorded_format, journal_dir};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
 
@@ -125,9 +125,18 @@ fn invalid(reason: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
+/// Fails if a build with another format number has used one of `data_dirs`.
+async fn check_formats(io: &Io, data_dirs: &[PathBuf]) -> io::Result<()> {
+    for data_dir in data_dirs {
+        check_recorded_format(io, data_dir).await.map_err(invalid)?;
+    }
+    Ok(())
+}
+
 /// Builds the cluster metadata by replaying the metadata log. The broker keeps two copies of that log on disk; the
 /// second result lists the paths of any that need repair.
 async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec<PathBuf>)> {
+    check_formats(io, data_dirs).await?;
     let mut directory = None;
     for data_dir in data_dirs {
         let metadata = data_dir.join(METADATA_DIRECTORY);
@@ -224,6 +233,7 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> i
 /// # Errors
 /// If a journal directory or its checkpoint cannot be read.
 pub async fn checkpoints(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> io::Result<()> {
+    check_formats(io, data_dirs).await?;
     for (root, number) in journals(io, data_dirs).await? {
         let (contents, _) = checkpoint::load(io, &root.join(number.to_string())).await?;
         for CheckpointContents { generation, start, logs } in contents {

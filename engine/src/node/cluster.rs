@@ -14,7 +14,7 @@ use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
 use super::vote::Vote;
-use super::{StartError, health};
+use super::{StartError, health, identity};
 use crate::controller::brokers::SuspectLogs;
 use crate::controller::node_info::NodeAnnouncement;
 use crate::controller::{ControllerReply, ControllerRequest};
@@ -77,7 +77,7 @@ pub struct ClusterConfig {
 /// Locks a stopped node's data directories. Returns the locks and the path of the metadata log directory.
 ///
 /// # Errors
-/// If the node is running, or the directories contain no metadata log.
+/// If the node is running, or the directories contain no metadata log or have another format.
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
     let directory = find_metadata(io, data_dirs, None).await?.join(METADATA_DIRECTORY);
     if !MetadataLog::exists_in(io, &directory).await.unwrap_or(false) {
@@ -85,7 +85,9 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
     }
     let mut locks = Vec::new();
     for data_dir in data_dirs {
-        locks.push(claim(io, data_dir).await?);
+        let lock_file = claim(io, data_dir).await?;
+        identity::check_format(io, &lock_file, data_dir).await?;
+        locks.push(lock_file);
     }
     Ok((locks, directory))
 }

@@ -2,7 +2,7 @@
 //!
 //! An unreadable block is simply rewritten. It only guards against misconfiguration, and no record depends on it.
 //!
-//! Invariant: a broker modifies nothing in a directory that belongs to another node or has another format.
+//! Invariant: a broker or a command modifies nothing in a directory that belongs to another node or has another format.
 
 use std::io;
 use std::path::Path;
@@ -63,11 +63,24 @@ pub(super) async fn check_format(io: &Io, file: &File, dir: &Path) -> Result<(Op
     let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(lock_file_error(dir))?;
     let identity = parse(&block);
     match identity {
-        Some((format, _)) => OtherFormat::check(format)
-            .map_err(|error| StartError(format!("cannot use the directory {}: {error}", dir.display())))?,
+        Some((format, _)) => check_format_number(format, dir)?,
         None => check_format_of_contents(io, dir).await?,
     }
     Ok((identity.map(|(_, node_id)| node_id), !lost.is_empty()))
+}
+
+/// Checks the format number in the lock file of `dir`, which a running broker may have locked. A lock file that is
+/// missing or unreadable is no error.
+///
+/// # Errors
+/// If the lock file names another format.
+pub(crate) async fn check_recorded_format(io: &Io, dir: &Path) -> Result<(), StartError> {
+    read(io, dir).await.map_or(Ok(()), |(format, _)| check_format_number(format, dir))
+}
+
+fn check_format_number(format: u16, dir: &Path) -> Result<(), StartError> {
+    OtherFormat::check(format)
+        .map_err(|error| StartError(format!("cannot use the directory {}: {error}", dir.display())))
 }
 
 /// Checks the format of the metadata log and the checkpoints in a directory that has no identity, such as a backup that
@@ -100,8 +113,13 @@ pub(super) async fn write(file: &File, node_id: i32) -> io::Result<()> {
 
 /// Returns the id of the node that owns the directory, or `None` if the identity is missing or unreadable.
 pub(super) async fn node_of(io: &Io, data_dir: &Path) -> Option<i32> {
-    let file = io.open(&data_dir.join(NAME), OpenMode::Read).await.ok()?;
-    parse(&file.read_at(0, BLOCK).await.ok()?).map(|(_, node_id)| node_id)
+    read(io, data_dir).await.map(|(_, node_id)| node_id)
+}
+
+/// Returns the format number and the node id in the lock file of `dir`.
+async fn read(io: &Io, dir: &Path) -> Option<(u16, i32)> {
+    let file = io.open(&dir.join(NAME), OpenMode::Read).await.ok()?;
+    parse(&file.read_at(0, BLOCK).await.ok()?)
 }
 
 fn encode(format: u16, node_id: i32) -> Buffer {

@@ -38,6 +38,7 @@ mod vote;
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, Origin, WeakCore};
 pub use self::identity::NAME as LOCK_FILE;
+pub(crate) use self::identity::check_recorded_format;
 pub use self::journal_dir::JournalLocation;
 pub use crate::quorum::cluster_id::ChosenClusterId;
 pub use crate::shard::storage::journal_bypass::BypassPolicy;

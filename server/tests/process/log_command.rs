@@ -73,3 +73,28 @@ fn invalid_data_directory_is_rejected() {
         assert!(message.starts_with("corelog: ") && message.contains("nothing"), "{message}");
     }
 }
+
+#[test]
+fn offline_commands_refuse_a_directory_of_another_format() {
+    let folder = Folder::new("other-format");
+    assert!(Broker::start(&folder, "").expect("the broker starts").stop().status.success());
+    // The lock file begins with a magic number, the checksum of the rest of its block, and the format number.
+    let lock_file = folder.data().join("@lock");
+    let mut block = fs::read(&lock_file).expect("the lock file exists");
+    block[8] += 1;
+    let checksum = crc32c::crc32c(&block[8..]);
+    block[4..8].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&lock_file, &block).expect("the lock file is writable");
+
+    let metadata = || fs::read(folder.data().join("@metadata/log-a")).expect("the metadata log exists");
+    let before = metadata();
+    let commands =
+        [["metadata", "force-standalone"], ["cluster", "mark-restored"], ["log", "verify"], ["log", "inspect"]];
+    for arguments in commands {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
+        let output = command.args(arguments).arg(folder.data()).output().expect("the broker's binary runs");
+        let is_explained = String::from_utf8_lossy(&output.stderr).contains(&format!("has format {}", block[8]));
+        assert!(!output.status.success() && is_explained, "{arguments:?}: {output:?}");
+    }
+    assert!(metadata() == before, "the metadata log has changed");
+}

@@ -304,10 +304,20 @@ fn produce_as(producer_id: i64, sequence: i32) -> ProduceRequest<'static> {
 
 /// Produces one batch per producer id and asserts consecutive offsets from `base_offset`.
 async fn produce_from_each(client: &mut Client, ids: std::ops::Range<i64>, base_offset: i64) {
+    produce_from_each_to(client, 0, ids, base_offset).await;
+}
+
+/// Like [`produce_from_each`], for any partition.
+async fn produce_from_each_to(client: &mut Client, partition: i32, ids: std::ops::Range<i64>, base_offset: i64) {
+    let request = |id| {
+        let mut request = produce_as(id, 0);
+        request.topic_data[0].partition_data[0].index = partition;
+        request
+    };
     let ids: Vec<i64> = ids.collect();
     let mut offset = base_offset;
     for some in ids.chunks(500) {
-        let all: Vec<Bytes> = some.iter().flat_map(|id| client.frame(&produce_as(*id, 0), 12)).collect();
+        let all: Vec<Bytes> = some.iter().flat_map(|id| client.frame(&request(*id), 12)).collect();
         let first = client.sent - some.len() as i32 + 1;
         client.send(all).await;
         for number in first..=client.sent {
@@ -377,6 +387,34 @@ fn producer_state_is_evicted_at_memory_limit() {
         );
         size = size.max(checkpoints);
     }
+}
+
+/// Startup replays the journal one partition after another, which is not the order in which the producers were used.
+#[test]
+fn idle_producers_are_evicted_first_after_a_crash() {
+    const PARTITIONS: i32 = 10;
+    async fn produce_to_all(client: &mut Client, ids: std::ops::Range<i64>) {
+        for partition in 0..PARTITIONS {
+            produce_from_each_to(client, partition, ids.clone(), ids.start).await;
+        }
+    }
+    let broker = TestBroker::with_memory(6, 2 * MIN_MEMORY_PER_CORE, &[("producer.id.expiration.min.ms", "5000")]);
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "test").await;
+        client.create_topic("t", PARTITIONS).await;
+        for ids in [0..500, 500..1_000] {
+            produce_to_all(&mut client, ids).await;
+            io.sleep(Duration::from_secs(7)).await;
+        }
+        produce_to_all(&mut client, 1_000..1_200).await;
+    });
+    broker.lose_power();
+    broker.run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "test").await;
+        produce_to_all(&mut client, 1_200..1_500).await;
+        // The retries of the active producers receive their first offsets.
+        produce_to_all(&mut client, 1_000..1_200).await;
+    });
 }
 
 /// Builds a Produce request with one record that has the given timestamp.

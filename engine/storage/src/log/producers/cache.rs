@@ -283,6 +283,13 @@ impl ProducerMemory {
         self.0.retry_window
     }
 
+    /// Returns true if a batch that was received at `received_s`, in seconds since the Unix epoch, is older than the
+    /// retry window.
+    pub(super) fn is_past_retry_window(&self, received_s: u32) -> bool {
+        let end_ms = (i64::from(received_s) + 1) * 1000 + self.0.retry_window.as_millis() as i64;
+        self.0.core.as_ref().is_some_and(|core| end_ms <= core.io.wall_clock_ms())
+    }
+
     pub(super) fn now(&self) -> Instant {
         self.0.core.as_ref().map_or(Instant::default(), |core| core.io.now())
     }

@@ -367,6 +367,19 @@ impl ProducerStates {
         memory.evict_to_limit();
     }
 
+    /// Makes the producer `id` the next one to be evicted, if startup has just replayed a batch of it that is older than
+    /// the retry window. `received_s` is the batch's time of receipt, in seconds since the Unix epoch.
+    ///
+    /// Startup replays one partition after another. Without this, the idle producers of a later partition would push
+    /// out the active producers of an earlier one.
+    pub(in crate::log) fn on_replayed(&mut self, id: i64, received_s: u32) {
+        if let Some(slot) = self.states.borrow().slots.get(&id)
+            && self.memory.is_past_retry_window(received_s)
+        {
+            self.memory.mark_least_recently_used(slot.lru_handle);
+        }
+    }
+
     /// Returns the memory budget that this producer state counts against. Other data that the partition keeps per
     /// producer counts against the same budget.
     pub(crate) fn memory(&self) -> &ProducerMemory {

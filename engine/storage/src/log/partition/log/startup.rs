@@ -56,6 +56,7 @@ impl Log {
                 continue;
             }
             self.update_producer_state(&batch, batch.base_offset());
+            self.producers.on_replayed(batch.producer_id(), entry.received_s);
         }
         assert_eq!(
             entry.base_offset, self.log_end_offset,

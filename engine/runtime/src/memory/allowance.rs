@@ -266,6 +266,12 @@ impl Allowance {
         self.0.capacity.saturating_sub(pinned).max(self.0.concurrent_bytes)
     }
 
+    /// Returns the bytes that one use can have, however much long-lived state the node has. The result is constant.
+    #[inline]
+    pub fn guaranteed_bytes(&self) -> usize {
+        self.0.concurrent_bytes
+    }
+
     /// Returns the bytes by which long-lived state can grow beside the granted and the waiting uses, or `None` if it is
     /// already too large for them.
     #[inline]
@@ -301,8 +307,13 @@ impl Allowance {
     /// Returns true if a claim is waiting for the current holders, or if they leave new clients almost no memory.
     #[inline]
     pub fn has_waiters(&self) -> bool {
-        let blocks_clients = || self.left_for_state().is_none_or(|left| left < self.0.capacity / MIN_LEFT_DIVISOR);
-        self.used() > 0 && (blocks_clients() || self.inspect(|state| !state.waiters.is_empty()))
+        self.used() > 0 && (self.blocks_new_clients() || self.inspect(|state| !state.waiters.is_empty()))
+    }
+
+    /// Returns true if the granted and the waiting uses leave almost no memory for the state of new clients.
+    #[inline]
+    pub fn blocks_new_clients(&self) -> bool {
+        self.left_for_state().is_none_or(|left| left < self.0.capacity / MIN_LEFT_DIVISOR)
     }
 
     /// Returns true if `data` lies in a buffer to which a permit is attached.

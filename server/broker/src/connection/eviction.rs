@@ -4,12 +4,14 @@
 //! is waiting for memory.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{BYTES_COPIED_PER_COST, Instant, YieldBudget};
 use engine::limits::MAX_OVERSIZED_TURN;
 use engine::memory;
 
+use super::new_clients::NewClientsTurn;
 use super::reader::request_memory_class;
 use super::{Connection, Connections, OversizedRequest};
 use crate::broker::Broker;
@@ -35,14 +37,18 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
 ///   buffers from being freed.
 /// - It clears the caches of idle connections, and returns freed memory to the OS.
 /// - It resets the audit log's rate limits.
+/// - It begins and ends the turn of new clients; see [`NewClientsTurn`].
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
+    let mut new_clients = NewClientsTurn::INITIAL;
     while !broker.is_stopping() {
         broker.io().sleep(limits::REAPER_INTERVAL).await;
         allocator::release_free_memory();
         broker.audit.tick(broker.io().wall_clock_ms());
         if broker.io().core() == 0 {
             broker.config.security.audit.tick(broker.io().wall_clock_ms());
+            let is_their_turn = new_clients.update(broker.core.memory_budget().allowance().blocks_new_clients());
+            broker.config.shared.is_turn_of_new_clients.store(is_their_turn, Ordering::Relaxed);
         }
         // Fetches that wait for record memory do not signal memory pressure themselves.
         broker.memory_pressure.notify();

@@ -15,6 +15,7 @@ pub mod authentication;
 mod error_response;
 mod eviction;
 mod gateway;
+mod new_clients;
 mod reader;
 
 use std::cell::{Cell, RefCell};

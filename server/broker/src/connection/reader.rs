@@ -5,6 +5,7 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -130,19 +131,38 @@ impl<'a> FrameReader<'a> {
         let connection = self.connection;
         let budget = connection.broker.core.memory_budget();
         let allowance = budget.allowance();
-        if size > allowance.max_bytes() {
-            return Err(CloseReason::ExceedsMemory { size, max: allowance.max_bytes() });
-        }
+        let check_size = || match allowance.max_bytes() {
+            max if size > max => Err(CloseReason::ExceedsMemory { size, max }),
+            _ => Ok(()),
+        };
+        check_size()?;
         // The frame must not wait while it holds the permit. An earlier request may even need the allowance itself.
         connection.admit(Concurrency::Barrier, size).await?;
         connection.unmuted().await;
-        let mut claim = allowance.acquire(size);
+        let is_turn_of_new_clients = || connection.broker.config.shared.is_turn_of_new_clients.load(Ordering::Relaxed);
+        let mut claim = None;
+        let mut ticket = None;
         while self.permit.is_none() {
+            if claim.is_none() && !is_turn_of_new_clients() {
+                // Long-lived state may have grown while the frame was not in the queue.
+                check_size()?;
+                ticket = Some(claim.insert(allowance.acquire_again(ticket, size)).ticket());
+            }
+            let granted = async {
+                match &mut claim {
+                    Some(claim) => Some(claim.await),
+                    None => future::pending().await,
+                }
+            };
             let tick = async {
                 connection.memory_wait_tick().await;
                 None
             };
-            self.permit = future::or(async { Some((&mut claim).await) }, tick).await;
+            self.permit = future::or(granted, tick).await;
+            if is_turn_of_new_clients() {
+                claim = None;
+                self.permit = None;
+            }
             // The client is waiting for the broker, so the connection is not idle.
             connection.last_active.set(connection.broker.io().now());
             if self.is_abandoned(size) {

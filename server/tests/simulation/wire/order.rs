@@ -417,6 +417,37 @@ fn idle_producers_are_evicted_first_after_a_crash() {
     });
 }
 
+#[test]
+fn new_clients_get_a_turn_between_stalled_oversized_requests() {
+    let broker = TestBroker::with_memory(7, 128 << 20, &[]);
+    let allowance = broker.on_core(async |core| core.memory_budget().allowance());
+    broker.run_client(|io, address| async move {
+        let connect = async || {
+            let mut client = Client::connect(&io, address, "test").await;
+            client.request(&ApiVersionsRequest::default(), 0).await;
+            client
+        };
+        let when_empty = allowance.max_bytes();
+        let mut clients = Vec::new();
+        while allowance.max_bytes() == when_empty {
+            clients.push(connect().await);
+        }
+        // Each of these requests leaves no memory for another connection.
+        let prefix = Bytes::copy_from_slice(&(allowance.max_bytes() as i32).to_be_bytes());
+        for client in &clients[..15] {
+            client.send(vec![prefix.clone(), vec![0; 1 << 20].into()]).await;
+        }
+        io.sleep(Duration::from_millis(500)).await;
+        assert!(allowance.used() > 0, "the first request has its turn");
+        let began = io.now();
+        for _ in 0..30 {
+            clients.push(connect().await);
+        }
+        let waited = io.now().since(began);
+        assert!(waited < Duration::from_secs(8), "the new clients waited for {waited:?}");
+    });
+}
+
 /// Builds a Produce request with one record that has the given timestamp.
 fn produce_at(timestamp: i64) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();

@@ -17,7 +17,7 @@ use crate::log::PartitionId;
 use crate::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::protocol::{ApiKey, ErrorCode, Uuid};
 use crate::record::control::parse_marker;
-use crate::record::{Scratch, batches, crc};
+use crate::record::{CompressionError, Scratch, batches, crc};
 use crate::shard::message::{Read, ReadFrom, Reply, Request};
 
 /// The number of digests, and the time, after which a request ends.
@@ -180,7 +180,15 @@ fn add_part(digests: &mut Digests, part: &Part, of_records: bool, max_plain_byte
             }
         } else if !(attributes.is_transactional() && aborting.contains(&batch.producer_id())) {
             let unreadable = || format!("cannot decode the batch at offset {}", batch.base_offset());
-            for record in batch.records(&mut scratch, &mut plain, max_plain_bytes).with_context(unreadable)? {
+            let records = match batch.records(&mut scratch, &mut plain, max_plain_bytes) {
+                Err(CompressionError::TooLarge(_)) if max_plain_bytes < MAX_PLAIN_BYTES => bail!(
+                    "the batch at offset {} exceeds {max_plain_bytes} bytes when decompressed; raise the broker's \
+                     --memory to compare it",
+                    batch.base_offset()
+                ),
+                records => records.with_context(unreadable)?,
+            };
+            for record in records {
                 let record = record.with_context(unreadable)?;
                 let offset = batch.base_offset().saturating_add(record.offset_delta.into());
                 let Some(key) = record.key.filter(|_| offset >= digests.next_offset) else { continue };

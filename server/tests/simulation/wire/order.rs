@@ -448,6 +448,22 @@ fn new_clients_get_a_turn_between_stalled_oversized_requests() {
     });
 }
 
+#[test]
+fn smallest_node_recompresses_at_every_zstd_level() {
+    TestBroker::with_memory(8, 2 * MIN_MEMORY_PER_CORE, &[]).run_client(|io, address| async move {
+        let mut client = Client::connect(&io, address, "test").await;
+        for level in ["4", "5", "22"] {
+            let mut request = topic(level, 1);
+            request.topics[0].configs = [("compression.type", "zstd"), ("compression.zstd.level", level)]
+                .map(|(name, value)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) })
+                .into();
+            assert_eq!(client.request(&request, 7).await.topics[0].error_code, 0);
+            let response = client.request(&produce(level, -1, 0, "value"), 12).await;
+            assert_eq!(response.responses[0].partition_responses[0].error_code, 0, "level {level}");
+        }
+    });
+}
+
 /// Builds a Produce request with one record that has the given timestamp.
 fn produce_at(timestamp: i64) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();

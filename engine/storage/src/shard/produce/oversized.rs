@@ -19,6 +19,15 @@ pub(super) fn ordinary_limits(budget: &MemoryBudget) -> ValidationLimits {
     ValidationLimits { max_recompressed_bytes: budget.oversized_bytes(), ..ValidationLimits::default() }
 }
 
+/// Selects the codec's default compression level if this node is too small for the compressor of the topic's level.
+pub(super) fn limit_compression_level(rules: &mut TopicRules, budget: &MemoryBudget) {
+    if let Some((codec, level)) = &mut rules.compression
+        && codec.compression_bytes(*level) >= budget.allowance().guaranteed_bytes()
+    {
+        *level = codec.default_level();
+    }
+}
+
 /// Returns true if `records` are known to need a permit before they are validated.
 pub(super) fn is_oversized(records: &[u8], rules: &TopicRules, budget: &MemoryBudget) -> bool {
     // Validation rejects other batches before it allocates anything.

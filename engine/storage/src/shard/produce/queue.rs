@@ -350,7 +350,9 @@ impl Shard {
             Some(partition) => partition.batch_rules(),
             None => Err(ErrorCode::NotLeaderOrFollower),
         };
-        rules.map_err(|error| self.reject_retriable(batch, error)).ok()
+        let mut rules = rules.map_err(|error| self.reject_retriable(batch, error)).ok()?;
+        oversized::limit_compression_level(&mut rules.topic, &self.context.memory_budget);
+        Some(rules)
     }
 }
 

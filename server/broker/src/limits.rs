@@ -323,6 +323,9 @@ pub const AUDIT_QUEUE_LINES: usize = 1024;
 /// Maximum length of a name or reason in an audit line, in bytes.
 pub const AUDIT_TEXT_BYTES: usize = 512;
 
+/// Maximum length of a resource's type and name in the description of a config change, in bytes. Every topic name fits.
+pub const AUDIT_RESOURCE_BYTES: usize = 272;
+
 /// Maximum length in bytes of a list in one audit log line, such as the list of changes made by an admin request.
 pub const AUDIT_LIST_BYTES: usize = 8 << 10;
 

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::handlers::access::is_subject_to_acls;
-use crate::limits::{AUDIT_LINES_PER_REQUEST, AUDIT_REJECTED_ITEMS};
+use crate::limits::{AUDIT_LINES_PER_REQUEST, AUDIT_REJECTED_ITEMS, AUDIT_RESOURCE_BYTES};
 use crate::request::{AclState, RequestContext};
 use crate::security::audit::{AuditEvent, split_into_lists};
 
@@ -153,15 +153,16 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         }
         R::IncrementalAlterConfigs { resources, validate_only: false } => {
             Box::new(resources.iter().flat_map(|(resource, changes)| {
-                changes
-                    .iter()
-                    .map(move |change| config(resource, &change.name, change.operation, change.value.as_deref()))
+                let resource = AuditedResource::new(resource);
+                changes.iter().map(move |it| resource.describe_change(&it.name, it.operation, it.value.as_deref()))
             }))
         }
         R::AlterConfigs { resources, validate_only: false } => {
             Box::new(resources.iter().flat_map(|(resource, settings)| {
-                let set = settings.iter().map(move |(name, value)| config(resource, name, 0, value.as_deref()));
-                once(format!("{resource:?}: all configs are replaced")).chain(set)
+                let resource = AuditedResource::new(resource);
+                let first = format!("{}: all configs are replaced", resource.label);
+                let set = settings.iter().map(move |(name, value)| resource.describe_change(name, 0, value.as_deref()));
+                once(first).chain(set)
             }))
         }
         R::ElectLeaders { kind, partitions } => {
@@ -216,14 +217,30 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
     }
 }
 
-fn config(resource: &ConfigResource, name: &str, operation: i8, value: Option<&str>) -> String {
-    let is_plain = match resource {
-        ConfigResource::Broker(_) => broker_configs::is_safe_to_display(name),
-        _ => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
-    };
-    let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");
-    let value = value.map(|value| format!("={}", if is_plain { value } else { "[hidden]" }));
-    format!("{resource:?}: {operation} {name}{}", value.unwrap_or_default())
+/// A resource whose configs a request changes. Its name is formatted once, because a request may pair a long name with
+/// many changes.
+struct AuditedResource {
+    /// The resource's type and name, truncated to [`AUDIT_RESOURCE_BYTES`].
+    label: String,
+    is_broker: bool,
+}
+
+impl AuditedResource {
+    fn new(resource: &ConfigResource) -> AuditedResource {
+        let mut label = format!("{resource:?}");
+        label.truncate(label.floor_char_boundary(AUDIT_RESOURCE_BYTES));
+        AuditedResource { label, is_broker: matches!(resource, ConfigResource::Broker(_)) }
+    }
+
+    fn describe_change(&self, name: &str, operation: i8, value: Option<&str>) -> String {
+        let is_plain = match self.is_broker {
+            true => broker_configs::is_safe_to_display(name),
+            false => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
+        };
+        let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");
+        let value = value.map(|value| format!("={}", if is_plain { value } else { "[hidden]" }));
+        format!("{}: {operation} {name}{}", self.label, value.unwrap_or_default())
+    }
 }
 
 fn acl(AclBinding { resource, rule }: &AclBinding) -> String {
@@ -263,5 +280,23 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
                  requested by clients"
             )
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::controller::ConfigChange;
+
+    use super::*;
+    use crate::limits::AUDIT_TEXT_BYTES;
+
+    #[test]
+    fn a_long_resource_name_is_not_repeated_in_full_and_does_not_hide_the_change() {
+        let change =
+            ConfigChange { name: "share.isolation.level".to_owned(), operation: 0, value: Some("x".to_owned()) };
+        let resources = vec![(ConfigResource::Group("g".repeat(32_000)), vec![change])];
+        let request = ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false };
+        let item = items(&request).next().expect("the request has a change");
+        assert!(item.len() <= AUDIT_TEXT_BYTES && item.ends_with(": set share.isolation.level=x"), "{item}");
     }
 }

@@ -1,5 +1,6 @@
 //! Tests `corelog doctor`, the startup checks and thread placement on the real host, without changing it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -48,7 +49,11 @@ fn helper_threads_avoid_the_shard_if_there_is_another_cpu() {
         parse_cores(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?).ok()
     };
     let cpus = inherited_cpus();
-    let others = if cpus.len() > 1 { &cpus[1..] } else { &cpus[..] };
+    let mut others = if cpus.len() > 1 { cpus[1..].to_vec() } else { cpus.to_vec() };
+    // scripts/check/many-cpus.c maps the CPUs that a process sees onto the real CPUs 0 and 1.
+    if std::env::var("LD_PRELOAD").is_ok_and(|library| library.contains("many-cpus")) {
+        others = Vec::from_iter(BTreeSet::from_iter(others.iter().map(|cpu| cpu % 2)));
+    }
     assert_eq!(cpus_of("shard-0"), Some(vec![cpus[0]]));
     for name in ["corelog", "log", "audit", "async", "history"] {
         assert_eq!(await_some(name, || cpus_of(name)), others, "{name}");

@@ -37,7 +37,7 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
 ///   buffers from being freed.
 /// - It clears the caches of idle connections, and returns freed memory to the OS.
 /// - It resets the audit log's rate limits.
-/// - It begins and ends the turn of new clients; see [`NewClientsTurn`].
+/// - It begins and ends the turn of new clients between oversized requests.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
     let mut new_clients = NewClientsTurn::INITIAL;

@@ -2,7 +2,8 @@
 //!
 //! An unreadable block is simply rewritten. It only guards against misconfiguration, and no record depends on it.
 //!
-//! Invariant: a broker or a command modifies nothing in a directory that belongs to another node or has another format.
+//! Invariant: a broker modifies nothing in a directory that belongs to another node or has another format. The offline
+//! recovery commands check only the format.
 
 use std::io;
 use std::path::Path;

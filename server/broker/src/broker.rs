@@ -74,7 +74,7 @@ pub struct SharedState {
     pub throttled_connections: AtomicUsize,
     /// Number of open connections per client IP address.
     pub connections_by_ip: Mutex<BTreeMap<IpAddr, i64>>,
-    /// Whether oversized requests must leave the memory of the node's allowance to the state of new clients.
+    /// Whether waiting oversized requests are paused, so that new connections, groups and producers can get memory.
     pub is_turn_of_new_clients: AtomicBool,
     /// Whether clients can connect.
     pub listening: AtomicBool,

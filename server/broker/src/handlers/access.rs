@@ -2,6 +2,7 @@
 //! anything about it.
 
 use engine::coordinator::group::VisibleTopics;
+use engine::io::YieldBudget;
 use engine::metadata::acls::{ResourceType, Subject};
 use engine::metadata::image::MetadataImage;
 use engine::protocol::ErrorCode;
@@ -29,6 +30,23 @@ pub fn authorize(
         return Ok(());
     }
     Err(deny(broker, context, operation, resource))
+}
+
+/// Checks that the client may describe each of `topics`, and yields between the checks.
+///
+/// # Errors
+/// TOPIC_AUTHORIZATION_FAILED. Only the first denial is written to the audit log.
+pub async fn authorize_subscription(
+    broker: &Broker,
+    context: &RequestContext,
+    topics: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Result<(), ErrorCode> {
+    let yield_budget = YieldBudget::new(broker.io());
+    for topic in topics {
+        yield_budget.spend(1).await;
+        authorize(broker, context, Operation::Describe, Resource::Topic(topic.as_ref()))?;
+    }
+    Ok(())
 }
 
 /// Returns true if ACLs apply to the client: an authorizer is configured and the client is not a super user.

@@ -15,7 +15,7 @@ use engine::protocol::{ErrorCode, IntoStatic, Shared};
 
 use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use crate::broker::Broker;
-use crate::handlers::access::{allows, authorize, authorized_operations, visible_topics};
+use crate::handlers::access::{allows, authorize, authorize_subscription, authorized_operations, visible_topics};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
 
@@ -42,10 +42,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
         request.member_id = random_id(broker).into();
     }
     let group = request.group_id.to_string();
-    let may_see =
-        |name: &engine::protocol::Str<'_>| authorize(broker, context, Operation::Describe, Resource::Topic(name));
-    let named = request.subscribed_topic_names.iter().flatten();
-    let hidden = named.map(may_see).find_map(Result::err);
+    let hidden = authorize_subscription(broker, context, request.subscribed_topic_names.iter().flatten()).await.err();
     let may_read = authorize(broker, context, Operation::Read, Resource::Group(&group));
     if let Some(error) = hidden.filter(|_| may_read.is_ok()) {
         let error_code = error.code();

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use engine::coordinator::CoordinatorKind;
 use engine::coordinator::share_state::SharePartitionKey;
+use engine::io::YieldBudget;
 use engine::node;
 use engine::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::{ErrorCode, Str};
@@ -50,17 +51,26 @@ pub async fn find(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         }
         Err(error) => Err(error),
     };
-    let has_allowed_key = || match context.version < BATCHED_VERSION {
-        true => may_find(&request.key).is_ok(),
-        false => request.coordinator_keys.iter().any(|key| may_find(key).is_ok()),
+    let keys = match context.version < BATCHED_VERSION {
+        true => std::slice::from_ref(&request.key),
+        false => &request.coordinator_keys[..],
     };
+    let yield_budget = YieldBudget::new(broker.io());
+    let mut allowed_key = None;
+    for key in keys {
+        yield_budget.spend(1).await;
+        if may_find(key).is_ok() {
+            allowed_key = Some(key);
+            break;
+        }
+    }
     // Create the internal topic only if the client is authorized for at least one key.
-    let created = match kind {
-        Ok(kind) if has_allowed_key() => {
-            let authorize = || has_allowed_key().then_some(()).ok_or(ErrorCode::CoordinatorNotAvailable);
+    let created = match (kind, allowed_key) {
+        (Ok(kind), Some(key)) => {
+            let authorize = || may_find(key).or(Err(ErrorCode::CoordinatorNotAvailable));
             changes::ensure_internal_topic(broker, context, kind, authorize).await?.map(|()| kind)
         }
-        kind => kind,
+        _ => kind,
     };
     let image = broker.image();
     // Returns the coordinator's node id, host and port, or an error code.
@@ -81,7 +91,7 @@ pub async fn find(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         let response = FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() };
         return context.respond(&response);
     }
-    let coordinators = request.coordinator_keys.iter().map(|key| {
+    let coordinators = yield_budget.map(keys, |key| {
         let found = find(key);
         let error = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
         let (node_id, host, port) = found.unwrap_or_else(|_| no_node());
@@ -89,7 +99,7 @@ pub async fn find(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
         Coordinator { key: key.clone(), node_id, host, port, error_code: error.code(), error_message }
     });
     context.respond(&FindCoordinatorResponse {
-        coordinators: coordinators.collect(),
+        coordinators: coordinators.await,
         error_message: Some(Str::Borrowed("")),
         ..Default::default()
     })

@@ -314,27 +314,23 @@ async fn measure_groups(
 pub(super) async fn for_each_group<'k, T>(
     broker: &Broker,
     (context, operation): (&RequestContext, Operation),
-    ids: impl Iterator<Item = &'k str> + Clone,
+    ids: impl Iterator<Item = &'k str>,
     request: impl Fn(Vec<String>) -> GroupRequest,
     results: impl Fn(GroupReply) -> Option<Vec<T>>,
     failed: impl Fn(&str, i16) -> T,
 ) -> Result<Vec<T>, ConnectionError> {
-    let (mut found, elsewhere) = node::coordinators::by_partition(&broker.core, CoordinatorKind::Group, ids.clone());
-    let mut all: Vec<Option<T>> = ids.clone().map(|_| None).collect();
     let ids: Vec<&str> = ids.collect();
-    for parts in found.values_mut() {
-        parts.retain(|(position, id)| match authorize(broker, context, operation, Resource::Group(id)) {
-            Ok(()) => true,
-            Err(error) => {
-                all[*position] = Some(failed(id, error.code()));
-                false
-            }
-        });
-    }
-    found.retain(|_, parts| !parts.is_empty());
+    let denial =
+        |id| authorize(broker, context, operation, Resource::Group(id)).err().map(|error| failed(id, error.code()));
+    let mut all: Vec<Option<T>> = YieldBudget::new(broker.io()).map(ids.iter().copied(), denial).await;
+    let (mut found, elsewhere) =
+        node::coordinators::by_partition(&broker.core, CoordinatorKind::Group, ids.iter().copied());
+    found.retain(|_, parts| {
+        parts.retain(|(position, _)| all[*position].is_none());
+        !parts.is_empty()
+    });
     for (position, error) in elsewhere {
-        let denied = authorize(broker, context, operation, Resource::Group(ids[position])).err();
-        all[position] = Some(failed(ids[position], denied.unwrap_or(error).code()));
+        all[position].get_or_insert_with(|| failed(ids[position], error.code()));
     }
     let send_to_coordinator = |(id, parts): (_, Vec<(usize, String)>)| {
         let (positions, names): (Vec<usize>, Vec<String>) = parts.into_iter().unzip();

@@ -47,6 +47,7 @@ pub async fn delete_records(broker: &Rc<Broker>, context: &RequestContext) -> Re
     let mut results = Vec::new();
     let yield_budget = YieldBudget::new(broker.io());
     for topic in &request.topics {
+        yield_budget.spend(1).await;
         let topic_error = authorize(broker, context, Operation::Delete, Resource::Topic(&topic.name)).and_then(|()| {
             let is_internal = is_internal(&topic.name);
             if is_internal { Err(ErrorCode::InvalidTopicException) } else { Ok(()) }

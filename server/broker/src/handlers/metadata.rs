@@ -227,10 +227,10 @@ async fn auto_create_topics(
     image: &MetadataImage,
     requested: &[MetadataRequestTopic<'_>],
 ) -> Result<BTreeMap<String, ErrorCode>, ConnectionError> {
-    let (mut names, mut denied) = creatable_topics(broker, context, image, requested);
+    let (mut names, mut denied) = creatable_topics(broker, context, image, requested).await;
     if !names.is_empty() {
         changes::sync_acls(broker, context).await;
-        (names, denied) = creatable_topics(broker, context, image, requested);
+        (names, denied) = creatable_topics(broker, context, image, requested).await;
     }
     let denied = denied.into_iter().map(|name| (name.to_owned(), ErrorCode::TopicAuthorizationFailed));
     let denied: BTreeMap<String, ErrorCode> = denied.collect();
@@ -273,19 +273,27 @@ async fn auto_create_topics(
 }
 
 /// Returns the missing topics that the client may create, and those that it may only describe.
-fn creatable_topics<'r>(
+async fn creatable_topics<'r>(
     broker: &Broker,
     context: &RequestContext,
     image: &MetadataImage,
     requested: &'r [MetadataRequestTopic<'_>],
 ) -> (BTreeSet<&'r str>, BTreeSet<&'r str>) {
-    let missing = requested.iter().filter(|topic| topic.topic_id.is_zero()).filter_map(|topic| topic.name.as_deref());
-    let missing = missing.filter(|name| image.topic(name).is_none() && topic_rules::check_name(name).is_ok());
-    let visible = missing.filter(|name| allows(broker, context, Operation::Describe, Resource::Topic(name)));
-    visible.partition(|name| {
-        allows(broker, context, Operation::Create, Resource::Cluster)
-            || authorize(broker, context, Operation::Create, Resource::Topic(name)).is_ok()
-    })
+    let may_create_all = allows(broker, context, Operation::Create, Resource::Cluster);
+    let yield_budget = YieldBudget::new(broker.io());
+    let mut creatable = BTreeSet::new();
+    let mut denied = BTreeSet::new();
+    for name in requested.iter().filter(|topic| topic.topic_id.is_zero()).filter_map(|topic| topic.name.as_deref()) {
+        yield_budget.spend(2).await;
+        let is_missing = image.topic(name).is_none() && topic_rules::check_name(name).is_ok();
+        if is_missing && allows(broker, context, Operation::Describe, Resource::Topic(name)) {
+            match may_create_all || authorize(broker, context, Operation::Create, Resource::Topic(name)).is_ok() {
+                true => creatable.insert(name),
+                false => denied.insert(name),
+            };
+        }
+    }
+    (creatable, denied)
 }
 
 fn topic_metadata<'t>(image: &MetadataImage, topic: &'t Topic) -> MetadataResponseTopic<'t> {

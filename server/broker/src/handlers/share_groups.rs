@@ -17,11 +17,11 @@ use engine::protocol::messages::share_group_describe::{
     DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
 };
 use engine::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
-use engine::protocol::{ErrorCode, IntoStatic, Str};
+use engine::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{GroupDescription, client, describe_each_group};
 use crate::broker::Broker;
-use crate::handlers::access::{allows, authorize, authorized_operations};
+use crate::handlers::access::{allows, authorize, authorize_subscription, authorized_operations};
 use crate::handlers::changes;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
@@ -48,8 +48,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     if let Err(error) = admit(broker, context, &group) {
         return reject(error);
     }
-    let may_see = |name: &Str<'_>| authorize(broker, context, Operation::Describe, Resource::Topic(name));
-    if let Some(error) = request.subscribed_topic_names.iter().flatten().map(may_see).find_map(Result::err) {
+    if let Err(error) = authorize_subscription(broker, context, request.subscribed_topic_names.iter().flatten()).await {
         return reject(error);
     }
     // Any member will need the share state topic, so create it now.

@@ -82,7 +82,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         if requested.topics.is_none() {
             known.insert(&*requested.group_id, groups.len());
         }
-        groups.push(describe_group(broker, context, requested).await?);
+        groups.push(describe_group(broker, context, &yield_budget, requested).await?);
     }
     context.respond(&DescribeShareGroupOffsetsResponse { groups, ..Default::default() })
 }
@@ -90,6 +90,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
 async fn describe_group(
     broker: &Broker,
     context: &RequestContext,
+    yield_budget: &YieldBudget,
     requested: &DescribeShareGroupOffsetsRequestGroup<'_>,
 ) -> Result<DescribeShareGroupOffsetsResponseGroup<'static>, ConnectionError> {
     let group = &*requested.group_id;
@@ -113,6 +114,7 @@ async fn describe_group(
     match &requested.topics {
         Some(requested) => {
             for topic in requested {
+                yield_budget.spend(1).await;
                 let known = image.topic(&topic.topic_name).map(|known| known.id);
                 match known {
                     _ if !may_see(&topic.topic_name) => {
@@ -129,6 +131,7 @@ async fn describe_group(
             {
                 Ok(ShareGroupReply::Partitions(partitions)) => {
                     for (id, partitions) in partitions {
+                        yield_budget.spend(1).await;
                         let name = image.topics.get(&id).map(|topic| topic.name.clone());
                         if let Some(name) = name.filter(|name| may_see(name)) {
                             wanted.push((id, name, partitions.into_iter().collect()));
@@ -232,7 +235,9 @@ pub async fn alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let image = broker.image();
     let mut responses = Vec::with_capacity(request.topics.len());
     let mut topics = Vec::with_capacity(request.topics.len());
+    let yield_budget = YieldBudget::new(broker.io());
     for topic in request.topics {
+        yield_budget.spend(1).await;
         let allowed = authorize(broker, context, Operation::Read, Resource::Topic(&topic.topic_name));
         let known = image.topic(&topic.topic_name).map(drop).ok_or(ErrorCode::UnknownTopicOrPartition);
         match allowed.and(known) {
@@ -323,7 +328,9 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     }
     let mut responses = Vec::with_capacity(request.topics.len());
     let mut topics = Vec::with_capacity(request.topics.len());
+    let yield_budget = YieldBudget::new(broker.io());
     for topic in &request.topics {
+        yield_budget.spend(1).await;
         match authorize(broker, context, Operation::Read, Resource::Topic(&topic.topic_name)) {
             Ok(()) => topics.push(topic.topic_name.to_string()),
             Err(error) => responses.push(DeleteShareGroupOffsetsResponseTopic {

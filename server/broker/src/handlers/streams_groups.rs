@@ -23,7 +23,7 @@ use engine::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatR
 use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use super::topics::{MutationQuota, creation_bytes};
 use crate::broker::Broker;
-use crate::handlers::access::{allows, authorize, authorized_operations};
+use crate::handlers::access::{allows, authorize, authorize_subscription, authorized_operations};
 use crate::handlers::changes;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
@@ -56,7 +56,7 @@ fn some_of(items: impl Iterator<Item = impl AsRef<str>>, separator: &str) -> Opt
 }
 
 /// Checks that a topology names only valid topics that the client may describe.
-fn check_topics(broker: &Broker, context: &RequestContext, topology: &Topology<'_>) -> Result<(), GroupError> {
+async fn check_topics(broker: &Broker, context: &RequestContext, topology: &Topology<'_>) -> Result<(), GroupError> {
     let names = BTreeSet::from_iter(topology.subtopologies.iter().flat_map(|it| topics_of!(it)));
     let invalid = |reason| Err(GroupError(ErrorCode::StreamsInvalidTopology, reason));
     if let Some(names) = some_of(names.iter().filter(|name| is_internal(name)), ",") {
@@ -65,8 +65,7 @@ fn check_topics(broker: &Broker, context: &RequestContext, topology: &Topology<'
     if let Some(names) = some_of(names.iter().filter(|name| check_name(name).is_err()), ",") {
         return invalid(format!("Topic names {names} are not valid topic names."));
     }
-    let mut checks = names.iter().map(|name| authorize(broker, context, Operation::Describe, Resource::Topic(name)));
-    checks.find_map(Result::err).map_or(Ok(()), |error| Err(GroupError(error, String::new())))
+    authorize_subscription(broker, context, names).await.map_err(|error| GroupError(error, String::new()))
 }
 
 /// Handles StreamsGroupHeartbeat, with which a member joins, stays in or leaves a group.
@@ -82,7 +81,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     let group = request.group_id.to_string();
     if let Some(topology) = &request.topology
         && allows(broker, context, Operation::Read, Resource::Group(&group))
-        && let Err(error) = check_topics(broker, context, topology)
+        && let Err(error) = check_topics(broker, context, topology).await
     {
         return reject(error);
     }

@@ -78,7 +78,7 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     quota.settle(failed.filter_map(|topic| charged.remove(&topic.name)));
     created.extend(rejected);
     let may_see_configs = |name: &str| allows(broker, context, Operation::DescribeConfigs, Resource::Topic(name));
-    let topics = created.iter().map(|created| match &created.result {
+    let topics = yield_budget.map(&created, |created| match &created.result {
         Ok(state) if !may_see_configs(&created.name) => CreatableTopicResult {
             name: Str::Borrowed(&created.name),
             topic_id: state.id,
@@ -104,7 +104,7 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
             ..Default::default()
         },
     });
-    context.respond(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
+    context.respond(&CreateTopicsResponse { topics: topics.await, ..Default::default() })
 }
 
 /// Returns the working memory for the new partitions of `request`, and for listing all configs of each new topic.

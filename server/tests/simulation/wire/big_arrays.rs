@@ -54,10 +54,15 @@ fn distinct<T: Ord>(all: &[T]) -> usize {
 const MAX_POLL: Duration = Duration::from_millis(100);
 
 /// Like [`run_client`], but also limits the measured CPU time per poll, which catches loops that do not report their
-/// work. The variable `CPU_SLOWDOWN` multiplies the limit, for an emulated CPU.
+/// work.
 fn run_timed<F: Future<Output = ()> + 'static>(make: impl FnOnce(Client) -> F + 'static) {
-    let poll = run_client(make);
+    assert_short_poll(run_client(make));
+}
+
+/// Asserts that `poll` is at most [`MAX_POLL`]. The variable `CPU_SLOWDOWN` multiplies the limit, for an emulated CPU.
+pub(super) fn assert_short_poll(poll: Duration) {
     let slowdown = std::env::var("CPU_SLOWDOWN").map_or(1, |text| text.parse().expect("CPU_SLOWDOWN is a number"));
+    println!("the longest poll took {poll:?}");
     assert!(poll <= MAX_POLL * slowdown, "a task ran for {poll:?}");
 }
 
@@ -70,7 +75,6 @@ fn run_client<F: Future<Output = ()> + 'static>(make: impl FnOnce(Client) -> F +
     broker.run_client(|io, address| async move { make(Client::connect(&io, address, "test").await).await });
     let work = broker.max_work_per_poll();
     assert!(work <= 2 * TIME_SLICE, "a task did {work} units of work without yielding");
-    println!("the longest poll took {:?}", broker.max_poll());
     broker.max_poll()
 }
 

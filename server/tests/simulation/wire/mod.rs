@@ -2,6 +2,7 @@
 //! isolation from misbehaving clients.
 
 pub(crate) mod admin;
+mod authorized_lists;
 mod big_arrays;
 mod coordinator_limits;
 mod group_lag;

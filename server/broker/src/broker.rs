@@ -157,7 +157,7 @@ pub struct Broker {
     pub config: Arc<BrokerConfig>,
     /// The sessions of the share consumers (KIP-932) that are connected to this core.
     pub share_sessions: RefCell<ShareSessions>,
-    /// Lends the memory for the partitions that a connection remembers between requests.
+    /// Lends the memory for the partitions that a connection remembers between requests, and for `authorization_cache`.
     pub connection_caches: SpareMemory,
     /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
     pub producer_ids: RefCell<Range<i64>>,
@@ -256,9 +256,10 @@ impl Broker {
         let budget = core.memory_budget().clone();
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
+        let connection_caches = SpareMemory::new(core.memory_budget(), Memory::ConnectionCaches);
         Rc::new(Broker {
-            connection_caches: SpareMemory::new(core.memory_budget(), Memory::ConnectionCaches),
-            authorization_cache: RefCell::default(),
+            authorization_cache: RefCell::new(AuthorizationCache::new(&connection_caches)),
+            connection_caches,
             audit: config.security.audit.fork(),
             preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),
             remote_admin: RemoteAdmin::new(&core),

@@ -18,6 +18,7 @@ use crate::broker::Broker;
 use crate::client::ClientState;
 use crate::request::Concurrency;
 use crate::response_memory::is_scarce;
+use crate::security::authorizer::AuthorizationCache;
 use crate::{allocator, limits};
 
 /// The categories of the memory budget whose usage must never exceed their limit, however clients behave. Checked in
@@ -35,12 +36,13 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
 /// Task that periodically closes idle and stalled connections. It also does this other periodic work:
 /// - It copies responses that clients are not reading into buffers of their own. They would otherwise keep shared
 ///   buffers from being freed.
-/// - It clears the caches of idle connections, and returns freed memory to the OS.
+/// - It clears the caches of idle connections and the authorization cache, and returns freed memory to the OS.
 /// - It resets the audit log's rate limits.
 /// - It begins and ends the turn of new clients between oversized requests.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
     let mut new_clients = NewClientsTurn::INITIAL;
+    let mut cache_created_at = broker.io().now();
     while !broker.is_stopping() {
         broker.io().sleep(limits::REAPER_INTERVAL).await;
         allocator::release_free_memory();
@@ -53,6 +55,11 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
         // Fetches that wait for record memory do not signal memory pressure themselves.
         broker.memory_pressure.notify();
         let now = broker.io().now();
+        // The entries of closed connections would otherwise keep their memory.
+        if now.since(cache_created_at) >= limits::CONNECTION_CACHE_TIMEOUT {
+            broker.authorization_cache.replace(AuthorizationCache::new(&broker.connection_caches));
+            cache_created_at = now;
+        }
         let exceeded = broker.core.memory_budget().exceeded();
         debug_assert!(
             !exceeded.iter().any(|class| STRICTLY_LIMITED.contains(class)),

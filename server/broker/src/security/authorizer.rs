@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use engine::controller::topics::MAX_NAME_BYTES;
+use engine::memory::{Loan, SpareMemory};
 use engine::metadata::acls::{self, Decision, ResourceType, Subject};
 use engine::metadata::configs::broker_configs::BrokerValues;
 use engine::protocol::ErrorCode;
@@ -149,23 +150,35 @@ impl Authorizer {
 /// request.
 ///
 /// The cache is set-associative with `WAYS` entries per set, and a new entry replaces the oldest in its set. An entry
-/// is valid only for the metadata image it was computed from.
-#[derive(Default)]
-pub struct AuthorizationCache(Vec<[CacheEntry; WAYS]>);
+/// is valid only for the metadata image it was computed from. A decision for which there is no memory is not cached.
+pub struct AuthorizationCache {
+    /// Empty until the first decision is cached, so that the cache costs nothing without an authorizer.
+    sets: Vec<[CacheEntry; WAYS]>,
+    /// The total length of the topic names in `sets`.
+    name_bytes: usize,
+    /// Covers `sets` and the names.
+    loan: Loan,
+}
 
 /// The associativity of the authorization cache: the number of entries per hash bucket. With only one, entries that
 /// hash to the same bucket would evict each other on every request.
 const WAYS: usize = 4;
+const SETS: usize = limits::AUTHORIZATION_CACHE_ENTRIES / WAYS;
 
 #[derive(Default)]
 struct CacheEntry {
     /// Identifies the cached authorization decision: `(metadata log offset, connection id, operation)`. The offset acts
     /// as the version of the ACLs. `None` for an unused cache entry.
     key: Option<(i64, u64, Operation)>,
-    topic: String,
+    topic: Box<str>,
 }
 
 impl AuthorizationCache {
+    /// Creates an empty cache that borrows from `memory`.
+    pub fn new(memory: &SpareMemory) -> AuthorizationCache {
+        AuthorizationCache { sets: Vec::new(), name_bytes: 0, loan: memory.empty_loan() }
+    }
+
     /// Returns true if the connection with id `client` may perform `operation` on `topic`. Calls `decide` on a cache
     /// miss. Denials are not cached.
     ///
@@ -182,23 +195,23 @@ impl AuthorizationCache {
         if topic.len() > MAX_NAME_BYTES {
             return decide();
         }
-        // Allocated on first use, so the cache costs nothing without an authorizer.
-        self.0.resize_with(limits::AUTHORIZATION_CACHE_ENTRIES / WAYS, Default::default);
         let mut key = Some((offset, client, operation));
         if planted!(DecisionOutlivesChange) {
             key = Some((0, client, operation));
         }
         let seed = (client as u32) << 4 | operation.code() as u32;
-        let set = &mut self.0
-            [crc32c::crc32c_append(seed, topic.as_bytes()) as usize % (limits::AUTHORIZATION_CACHE_ENTRIES / WAYS)];
-        if set.iter().any(|entry| entry.key == key && entry.topic == topic) {
+        let index = crc32c::crc32c_append(seed, topic.as_bytes()) as usize % SETS;
+        let set = self.sets.get(index);
+        if set.is_some_and(|set| set.iter().any(|entry| entry.key == key && *entry.topic == *topic)) {
             return true;
         }
         let is_allowed = decide();
-        if is_allowed {
-            set.rotate_right(1);
-            set[0].key = key;
-            topic.clone_into(&mut set[0].topic);
+        let name_bytes = self.name_bytes + topic.len() - set.map_or(0, |set| set[WAYS - 1].topic.len());
+        if is_allowed && self.loan.try_resize(SETS * size_of::<[CacheEntry; WAYS]>() + name_bytes) {
+            self.name_bytes = name_bytes;
+            self.sets.resize_with(SETS, Default::default);
+            self.sets[index].rotate_right(1);
+            self.sets[index][0] = CacheEntry { key, topic: topic.into() };
         }
         is_allowed
     }
@@ -208,6 +221,7 @@ impl AuthorizationCache {
 mod tests {
     use std::collections::BTreeMap;
 
+    use engine::memory::{Class, MemoryBudget};
     use engine::metadata::configs::broker_configs::Settings;
     use engine::metadata::image::MetadataImage;
 
@@ -221,7 +235,9 @@ mod tests {
 
     #[test]
     fn decisions_are_cached_per_metadata_image() {
-        let (mut decisions, decided) = (AuthorizationCache::default(), std::cell::Cell::new(0));
+        let memory = SpareMemory::new(&MemoryBudget::new(32 << 20), Class::ConnectionCaches);
+        let mut decisions = AuthorizationCache::new(&memory);
+        let decided = std::cell::Cell::new(0);
         for (offset, expected) in [(1, 500), (1, 0), (2, 500), (2, 0)] {
             for number in 0..500 {
                 let decide = || {
@@ -231,6 +247,23 @@ mod tests {
                 assert!(decisions.allows(offset, 7, Operation::Write, &format!("team-{number}.orders"), decide));
             }
             assert_eq!(decided.take(), expected);
+        }
+    }
+
+    #[test]
+    fn cache_is_charged_and_decides_correctly_without_memory() {
+        for (memory_bytes, is_cached) in [(1 << 30, true), (8 << 20, true), (1 << 20, false)] {
+            let budget = MemoryBudget::new(memory_bytes);
+            let mut cache = AuthorizationCache::new(&SpareMemory::new(&budget, Class::ConnectionCaches));
+            for number in (0..20_000).chain(0..20_000) {
+                let topic = format!("{number:x>width$}", width = number % MAX_NAME_BYTES);
+                let is_allowed = number % 3 != 0;
+                assert_eq!(cache.allows(1, 7, Operation::Read, &topic, || is_allowed), is_allowed);
+            }
+            let bytes: usize = cache.sets.iter().flatten().map(|entry| size_of_val(entry) + entry.topic.len()).sum();
+            assert_eq!(budget.used(Class::ConnectionCaches), bytes);
+            assert!(bytes <= budget.limit(Class::ConnectionCaches) / 4);
+            assert_eq!(bytes > 0, is_cached);
         }
     }
 

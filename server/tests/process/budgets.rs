@@ -32,7 +32,6 @@ pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTr
     add(-1.0);
     work();
     add(1.0);
-    println!("{costs:.3?}");
     costs
 }
 
@@ -117,10 +116,15 @@ fn check_delivery(shards: usize, memory: &str, budgets: &[(&str, [f64; 2])]) {
         ends[producer.partition as usize] += 1;
         producer.partition
     };
-    // Periodic work adds to the counts when the machine is slow, so the cheapest of several periods is compared.
+    // Periodic work sends four messages per shard and second, and on a slow machine it falls into every pass over the
+    // partitions. Each batch is therefore measured alone, and each partition counts with its cheapest batch.
+    let logs = [broker.log()];
     let cheapest = |round: &mut dyn FnMut()| {
-        let periods = [(); 5].map(|()| measure(&[broker.log()], BATCHES, || (0..BATCHES).for_each(|_| round())));
-        move |name: &str| periods.iter().map(|costs| costs[name]).fold(f64::INFINITY, f64::min)
+        let passes = [(); 5].map(|()| [(); BATCHES].map(|()| measure(&logs, 1, &mut *round)));
+        move |name: &str| {
+            let cost_of = |batch: usize| passes.iter().map(|pass| pass[batch][name]).fold(f64::INFINITY, f64::min);
+            (0..BATCHES).map(cost_of).sum::<f64>() / BATCHES as f64
+        }
     };
     let producing = cheapest(&mut || _ = produce(&mut ends));
 

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::{FetchRequest, FetchResponse, ProduceResponse};
-use engine::protocol::{ApiKey, Decoder, Message, ResponseHeader};
+use engine::protocol::messages::{DeleteTopicsRequest, FetchRequest, FetchResponse, ProduceResponse};
+use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, ResponseHeader};
 use engine::record::BatchBuilder;
 
-use crate::broker::{Broker, Folder};
+use crate::broker::{Broker, Folder, await_some};
 use crate::client::{Client, TOPIC, produce_request};
+use crate::cluster::Cluster;
 use crate::metrics::{get, http_address};
 
 const VERSION: i16 = 12;
@@ -182,4 +183,26 @@ pub(crate) fn large_batch_costs(logs: &[String], client: &mut Client) -> BTreeMa
     measure(logs, batches * value.len(), || {
         (0..batches).for_each(|_| assert_eq!(client.produce(&value).expect("the broker responds").0, 0));
     })
+}
+
+/// Regression test: the controller kept its last reply to each broker, whatever the size.
+#[test]
+fn controller_keeps_at_most_one_very_large_reply() {
+    const REPLY_BYTES: i64 = 6_000_000;
+    let mut cluster = Cluster::new(97, &[0]);
+    (0..3).for_each(|number| cluster.start(number, &["--memory", "512MiB"]));
+    (0..3).for_each(|number| cluster.await_ready(number));
+    let allocated_bytes = || {
+        let page = get(http_address(&cluster.log(0)), "/costs").1;
+        page.lines().find_map(|line| line.strip_prefix("AllocatedBytes ")?.parse::<i64>().ok()).expect("a gauge")
+    };
+    let before = allocated_bytes();
+    let topic_names = (0..REPLY_BYTES / 30_000).map(|number| format!("{number:x>30000}").into()).collect();
+    let request = DeleteTopicsRequest { topic_names, timeout_ms: 60_000, ..Default::default() };
+    for number in 0..3 {
+        let mut client = Client::connect(cluster.client_address(number)).expect("the broker is listening");
+        let error = client.request(&request, 5, |response| response.responses[0].error_code);
+        assert_eq!(error.expect("the broker responds"), ErrorCode::UnknownTopicOrPartition.code());
+    }
+    await_some("the release of the replies", || (allocated_bytes() - before < 2 * REPLY_BYTES).then_some(()));
 }

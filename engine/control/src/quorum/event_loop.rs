@@ -731,7 +731,7 @@ impl<'a> EventLoop<'a> {
         };
         metadata
             .into_iter()
-            .chain(publisher.release(active.image()))
+            .chain(publisher.release(active.image(), self.peers.identity()))
             .for_each(|(to, message)| self.peers.reply(to, message));
     }
 

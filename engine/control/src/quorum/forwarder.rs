@@ -20,7 +20,7 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarded controller request waits while no controller is heard from, before it fails. `REQUEST_TIMEOUT`
 /// limits its total wait.
 const NO_CONTROLLER_TIMEOUT: Duration = Duration::from_secs(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The active controller's id and term, and when its last heartbeat arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

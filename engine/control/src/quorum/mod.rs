@@ -14,6 +14,7 @@ mod driver;
 mod event_loop;
 mod fields;
 mod forwarder;
+mod large_replies;
 mod loopback;
 pub mod member;
 mod message;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::active::{QuorumController, Requester};
 use super::driver::DriverInbox;
+use super::large_replies::{LargeReplies, MIN_LARGE_REPLY_BYTES};
 use super::message::{ForwardedRequest, Message, NodeHeartbeat, SnapshotPart};
 use super::snapshot_batches;
 use super::storage::raft_log::RaftLog;
@@ -21,10 +22,13 @@ use crate::controller::operations::steps::Step;
 use crate::controller::voters::{AUTO_REPLACE_DISK, NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};
-use crate::link::frame::Sender;
+use crate::link::connection::TrafficClass;
+use crate::link::frame::{self, Sender};
+use crate::link::peers::PeerMessage;
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Voter;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::version::Version;
 
 /// How long the controller keeps its state for a peer node after the last heartbeat from it. It keeps state for at most
 /// `MAX_PEERS` peers.
@@ -50,6 +54,7 @@ pub(super) struct Publisher {
     /// one run of the node's process.
     peers: BTreeMap<Uuid, PeerState>,
     held: VecDeque<HeldReply>,
+    large_replies: LargeReplies,
     snapshot: Option<Snapshot>,
 }
 
@@ -66,7 +71,7 @@ struct PeerState {
     /// earlier requests can be dropped. The peer reports it in [`ForwardedRequest::oldest`].
     oldest: u64,
     /// The controller requests received from the peer in this Raft term, by sequence number, for detecting retries. The
-    /// value is the reply, or `None` until that is sent.
+    /// value is the reply, or `None` before that is sent and after it is evicted.
     requests: BTreeMap<u64, Option<Message>>,
 }
 
@@ -86,7 +91,13 @@ struct Snapshot {
 
 impl Publisher {
     pub(super) fn new(io: &Io) -> Publisher {
-        Publisher { io: io.clone(), peers: BTreeMap::new(), held: VecDeque::new(), snapshot: None }
+        Publisher {
+            io: io.clone(),
+            peers: BTreeMap::new(),
+            held: VecDeque::new(),
+            large_replies: LargeReplies::default(),
+            snapshot: None,
+        }
     }
 
     pub(super) fn on_heartbeat(&mut self, sender: Sender, node_heartbeat: NodeHeartbeat, image: &MetadataImage) {
@@ -269,8 +280,9 @@ impl Publisher {
     }
 
     /// Takes the delayed controller replies that can now be sent: all unfenced brokers serve the changed metadata, or
-    /// the maximum delay has passed.
-    pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {
+    /// the maximum delay has passed. `own` identifies this node.
+    pub(super) fn release(&mut self, image: &MetadataImage, own: Sender) -> Vec<(Sender, Message)> {
+        self.evict_large_replies();
         if self.held.is_empty() {
             return Vec::new();
         }
@@ -283,12 +295,35 @@ impl Publisher {
         self.held = held;
         let cache_reply = |HeldReply { to: (sender, number), offset, reply, .. }| {
             let message = Message::Reply(number, offset, reply);
-            if let Some(it) = self.peers.get_mut(&sender.incarnation) {
-                it.requests.insert(number, Some(message.clone()));
-            }
+            self.cache_reply((sender, number), &message, own);
             (sender, message)
         };
         VecDeque::into_iter(due).map(cache_reply).collect()
+    }
+
+    /// Keeps a copy of `reply` for the case that the request is resent.
+    fn cache_reply(&mut self, (sender, number): Requester, reply: &Message, own: Sender) {
+        let Some(peer) = self.peers.get_mut(&sender.incarnation) else { return };
+        // Clients cannot choose the size of the replies of other classes.
+        let encoded = (reply.class() == TrafficClass::Admin).then(|| frame::encode(&own, Version::MAX, reply));
+        let bytes: usize = encoded.flatten().into_iter().flatten().map(|chunk| chunk.len()).sum();
+        if bytes >= MIN_LARGE_REPLY_BYTES {
+            // A reply to this node cannot be lost.
+            if sender.incarnation == own.incarnation {
+                return;
+            }
+            self.large_replies.push(self.io.coarse_now(), (sender, number), bytes);
+        }
+        peer.requests.insert(number, Some(reply.clone()));
+        self.evict_large_replies();
+    }
+
+    fn evict_large_replies(&mut self) {
+        while let Some((sender, number)) = self.large_replies.pop_evicted(self.io.coarse_now()) {
+            if let Some(reply) = self.peers.get_mut(&sender.incarnation).and_then(|it| it.requests.get_mut(&number)) {
+                *reply = None;
+            }
+        }
     }
 
     /// Returns the metadata log entries or snapshot chunks to send to lagging nodes.

@@ -4,10 +4,16 @@
 //! the broker is suspended while the clients fill their pipelines.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::process::Command;
 
+use engine::protocol::messages::create_topics::CreatableTopic;
 use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::{DeleteTopicsRequest, FetchRequest, FetchResponse, ProduceResponse};
+use engine::protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterableConfig};
+use engine::protocol::messages::{
+    CreateTopicsRequest, DeleteTopicsRequest, FetchRequest, FetchResponse, FindCoordinatorRequest,
+    IncrementalAlterConfigsRequest, ProduceResponse,
+};
 use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, ResponseHeader};
 use engine::record::BatchBuilder;
 
@@ -18,15 +24,21 @@ use crate::metrics::{get, http_address};
 
 const VERSION: i16 = 12;
 
+/// Returns the values of the page `/costs`.
+pub(crate) fn read_costs(address: SocketAddr) -> BTreeMap<String, i64> {
+    let page = get(address, "/costs").1;
+    let entries = page.lines().filter_map(|line| line.split_once(' '));
+    entries.map(|(name, value)| (name.to_owned(), value.parse().expect("a cost is a number"))).collect()
+}
+
 /// Runs `work` and returns the growth of each count of `engine::costs`, summed over the brokers that wrote `logs`, and
 /// divided by `units`.
 pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTreeMap<String, f64> {
     let mut costs = BTreeMap::new();
     let mut add = |sign: f64| {
         for log in logs {
-            for (name, count) in get(http_address(log), "/costs").1.lines().filter_map(|line| line.split_once(' ')) {
-                *costs.entry(name.to_owned()).or_default() +=
-                    sign * count.parse::<f64>().expect("a count") / units as f64;
+            for (name, count) in read_costs(http_address(log)) {
+                *costs.entry(name).or_default() += sign * count as f64 / units as f64;
             }
         }
     };
@@ -192,10 +204,7 @@ fn controller_keeps_at_most_one_very_large_reply() {
     let mut cluster = Cluster::new(97, &[0]);
     (0..3).for_each(|number| cluster.start(number, &["--memory", "512MiB"]));
     (0..3).for_each(|number| cluster.await_ready(number));
-    let allocated_bytes = || {
-        let page = get(http_address(&cluster.log(0)), "/costs").1;
-        page.lines().find_map(|line| line.strip_prefix("AllocatedBytes ")?.parse::<i64>().ok()).expect("a gauge")
-    };
+    let allocated_bytes = || read_costs(http_address(&cluster.log(0)))["AllocatedBytes"];
     let before = allocated_bytes();
     let topic_names = (0..REPLY_BYTES / 30_000).map(|number| format!("{number:x>30000}").into()).collect();
     let request = DeleteTopicsRequest { topic_names, timeout_ms: 60_000, ..Default::default() };
@@ -205,4 +214,33 @@ fn controller_keeps_at_most_one_very_large_reply() {
         assert_eq!(error.expect("the broker responds"), ErrorCode::UnknownTopicOrPartition.code());
     }
     await_some("the release of the replies", || (allocated_bytes() - before < 2 * REPLY_BYTES).then_some(()));
+}
+
+/// Regression test: each shard with a coordinator had its own copy of all topic names and group configs.
+#[test]
+fn shards_share_topic_names_and_group_configs() {
+    let folder = Folder::new("budgets-names");
+    let broker = start_with(&folder, 32, "2GiB", "");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let find = FindCoordinatorRequest { key: "group".into(), ..Default::default() };
+    await_some("a coordinator", || client.request(&find, 3, |it| it.error_code == 0).ok()?.then_some(()));
+    let uncharged_bytes = || {
+        let costs = read_costs(http_address(&broker.log()));
+        costs["AllocatedBytes"] - costs["ChargedBytes"]
+    };
+    let before = uncharged_bytes();
+    let names = (0..1_000).map(|number| format!("{number:x>240}").into());
+    let topic = |name| CreatableTopic { name, num_partitions: 1, replication_factor: 1, ..Default::default() };
+    let create =
+        CreateTopicsRequest { topics: names.clone().map(topic).collect(), timeout_ms: 60_000, validate_only: false };
+    let created = client.request(&create, 4, |response| response.topics.iter().all(|it| it.error_code == 0));
+    assert!(created.expect("the broker responds"));
+    let config =
+        AlterableConfig { name: "share.auto.offset.reset".into(), config_operation: 0, value: Some("earliest".into()) };
+    let group =
+        |resource_name| AlterConfigsResource { resource_type: 32, resource_name, configs: vec![config.clone()] };
+    let alter = IncrementalAlterConfigsRequest { resources: names.map(group).collect(), validate_only: false };
+    let altered = client.request(&alter, 1, |response| response.responses.iter().all(|it| it.error_code == 0));
+    assert!(altered.expect("the broker responds"));
+    await_some("the release of uncharged memory", || (uncharged_bytes() - before < 8 << 20).then_some(()));
 }

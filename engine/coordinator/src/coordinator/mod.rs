@@ -20,11 +20,13 @@ pub(crate) mod offsets;
 pub mod pattern;
 pub mod share_state;
 mod snapshots;
+#[cfg(test)]
+mod test_topics;
+mod topics;
 pub mod transaction;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 
@@ -36,9 +38,9 @@ use crate::stats::limits::Limit;
 use group::baselines::NewBaselines;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
-use group::interval::AssignmentIntervals;
 use group::{GroupCoordinator, GroupReply, GroupRequest};
 use share_state::{ShareAction, ShareConfig, ShareCoordinator, ShareReply, ShareRequest};
+pub use topics::{TopicInfo, Topics};
 use transaction::{TransactionConfig, TransactionCoordinator, TransactionReply, TransactionRequest};
 
 /// Maximum length in bytes of the prefix of a generated member id, which then has 512 bytes. The prefix is the client
@@ -69,7 +71,7 @@ pub struct Context<'a> {
     /// age, such as old committed offsets.
     pub clock_is_suspect: bool,
     /// The topics that currently exist.
-    pub topics: &'a Topics,
+    pub topics: &'a dyn Topics,
     /// Whether there is disk space to append records. If not, operations that need to write are rejected or postponed.
     pub has_space: bool,
     /// Maximum size of a record's key plus value, in bytes. An operation that needs a larger record is rejected.
@@ -112,97 +114,6 @@ impl Context<'_> {
         let (high, low) = (high & !0xf000 | 0x4000, low & !(0b11 << 62) | 0b10 << 62);
         let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xffff);
         format!("{a:08x}-{b:04x}-{c:04x}-{:04x}-{:012x}", low >> 48, low & 0xffff_ffff_ffff)
-    }
-}
-
-/// The coordinators' view of cluster metadata: the existing topics and the dynamic group configs.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Topics {
-    by_name: BTreeMap<String, TopicInfo>,
-    names: BTreeMap<Uuid, String>,
-    /// The number of partitions of all topics.
-    partitions: usize,
-    change_count: u64,
-    group_settings: BTreeMap<String, BTreeMap<String, String>>,
-    /// The broker's defaults for the assignment intervals.
-    pub assignment_intervals: AssignmentIntervals,
-}
-
-/// The metadata that coordinators need about a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopicInfo {
-    /// The topic id.
-    pub id: Uuid,
-    /// The number of partitions.
-    pub partitions: i32,
-}
-
-impl Topics {
-    /// Creates topic metadata for tests that contains the given topics.
-    #[cfg(test)]
-    pub(crate) fn new(topics: impl IntoIterator<Item = (String, TopicInfo)>) -> Topics {
-        let mut all = Topics::default();
-        topics.into_iter().for_each(|(name, topic)| all.insert(&name, topic));
-        all
-    }
-
-    /// Replaces the config overrides of `group`. The keys are Kafka's group config names.
-    pub fn set_group_settings(&mut self, group: &str, settings: BTreeMap<String, String>) {
-        match settings.is_empty() {
-            true => drop(self.group_settings.remove(group)),
-            false => drop(self.group_settings.insert(group.to_owned(), settings)),
-        }
-    }
-
-    /// Returns the config `prefix.suffix` of `group`, or `None` if it is unset or does not parse.
-    pub(crate) fn group_config<T: std::str::FromStr>(&self, group: &str, prefix: &str, suffix: &str) -> Option<T> {
-        self.group_settings.get(group)?.get(&format!("{prefix}.{suffix}"))?.trim().parse().ok()
-    }
-
-    /// Looks up a topic by name.
-    pub(crate) fn get(&self, name: &str) -> Option<TopicInfo> {
-        self.by_name.get(name).copied()
-    }
-
-    /// Adds a topic, replacing any topic of the same name.
-    pub fn insert(&mut self, name: &str, topic: TopicInfo) {
-        self.change_count += 1;
-        self.partitions += topic.partitions as usize;
-        if let Some(before) = self.by_name.insert(name.to_owned(), topic) {
-            self.partitions -= before.partitions as usize;
-            self.names.remove(&before.id);
-        }
-        self.names.insert(topic.id, name.to_owned());
-    }
-
-    /// Removes the topic with this id. Returns its name, or `None` if the id is unknown or the name now belongs to
-    /// another topic.
-    pub fn remove(&mut self, id: Uuid) -> Option<String> {
-        self.change_count += 1;
-        let name = self.names.remove(&id)?;
-        match self.by_name.get(&name) {
-            Some(topic) if topic.id == id => {
-                self.partitions -= topic.partitions as usize;
-                self.by_name.remove(&name);
-                Some(name)
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the name of the topic with this id.
-    pub(crate) fn name(&self, id: Uuid) -> Option<&str> {
-        self.names.get(&id).map(String::as_str)
-    }
-
-    /// Returns the next topic name after `name` in sort order.
-    pub(crate) fn name_after(&self, name: &str) -> Option<&str> {
-        self.by_name.range::<str, _>((Excluded(name), Unbounded)).next().map(|(name, _)| name.as_str())
-    }
-
-    /// Returns a counter that increases whenever a topic is created, is deleted or gains partitions.
-    pub(crate) fn change_count(&self) -> u64 {
-        self.change_count
     }
 }
 
@@ -595,7 +506,7 @@ mod tests {
             bits = !bits;
             bits
         };
-        let topics = Topics::default();
+        let topics = test_topics::TestTopics::default();
         let mut context = Context {
             now_ms: 0,
             wall_clock_ms: 0,

@@ -17,6 +17,7 @@ mod limits;
 mod loading;
 pub(super) mod markers;
 mod snapshot_mark;
+mod topics;
 pub(super) mod trimming;
 
 use std::cell::{Cell, RefCell};
@@ -35,25 +36,23 @@ use super::storage::disk_errors::DiskHealth;
 use super::storage::housekeeping::Housekeeper;
 use super::upcalls::{ReplicaEvents, Upcall};
 use crate::coordinator::group::config::GroupConfig;
-use crate::coordinator::group::interval::AssignmentIntervals;
 use crate::coordinator::group::positions::GroupPositions;
 use crate::coordinator::share_state::ShareConfig;
 use crate::coordinator::transaction::TransactionConfig;
 use crate::coordinator::{
-    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, TopicInfo, Topics,
+    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, Topics,
 };
 use crate::io::local::Notify;
 use crate::io::{Class, Instant};
 use crate::limits::COORDINATOR_BATCH_BYTES;
 use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::configs::resource_configs::ResourceKind;
-use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
 use admission::{RegexLookups, WaitQueue};
 use limits::ExistingClientReserve;
+use topics::ImageTopics;
 use trimming::LogTrimmer;
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
@@ -99,10 +98,7 @@ pub struct Coordinators {
     completions: RefCell<BTreeMap<(PartitionId, String), Notify>>,
     /// Coordinator requests that are waiting because the journal (write-ahead log) is full.
     awaiting_space: WaitQueue,
-    topics: RefCell<Arc<Topics>>,
-    /// True once `topics`, the coordinators' copy of the topic metadata, has been initialized. From then on it is
-    /// updated incrementally.
-    tracks_topics: Cell<bool>,
+    topics: RefCell<Rc<ImageTopics>>,
     /// Transaction markers that are ready to be written, because the decision to commit or abort is durable. Each comes
     /// with the partition of its transaction coordinator.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
@@ -244,7 +240,6 @@ impl Coordinators {
             completions: RefCell::default(),
             awaiting_space: WaitQueue::default(),
             topics: RefCell::default(),
-            tracks_topics: Cell::default(),
             markers: RefCell::default(),
             markers_notify: Notify::default(),
             sending: RefCell::default(),
@@ -304,7 +299,7 @@ impl Coordinators {
     pub fn group_positions(&self, id: PartitionId, after: Option<&str>, limit: usize) -> Vec<GroupPositions> {
         match self.slots.borrow().get(&id).map(|slot| &slot.state) {
             Some(SlotState::Active(StateMachine::Group(groups))) => {
-                groups.positions(&self.topics.borrow(), after, limit)
+                groups.positions(&**self.topics.borrow(), after, limit)
             }
             _ => Vec::new(),
         }
@@ -427,50 +422,6 @@ impl Coordinators {
         };
         slots.iter().filter(|(_, slot)| is_due(slot)).map(|(id, _)| *id).collect()
     }
-
-    /// Updates the coordinators' view of topics and group configs from `image`. Returns the names and ids of deleted
-    /// topics, or `None` if nothing relevant changed. After the first call, the cost is proportional to `delta`.
-    fn update_topics(&self, image: &MetadataImage, delta: &MetadataDelta) -> Option<Vec<(String, Uuid)>> {
-        let mut seen = self.topics.borrow_mut();
-        // No other reference exists between state machine steps, so this does not clone.
-        let topics = Arc::make_mut(&mut seen);
-        let values = image.broker_values(&self.context.settings);
-        topics.assignment_intervals = AssignmentIntervals {
-            consumer_ms: values.number("group.consumer.assignment.interval.ms") as u64,
-            share_ms: values.number("group.share.assignment.interval.ms") as u64,
-            streams_ms: values.number("group.streams.assignment.interval.ms") as u64,
-        };
-        let info = |topic: &Topic| {
-            let partitions =
-                i32::try_from(topic.partitions.len()).expect("a topic's partition count must fit in an i32");
-            TopicInfo { id: topic.id, partitions }
-        };
-        if !self.tracks_topics.replace(true) {
-            image.topics.values().for_each(|topic| topics.insert(&topic.name, info(topic)));
-            for ((_, group), settings) in
-                image.resource_configs.iter().filter(|((kind, _), _)| *kind == ResourceKind::Group)
-            {
-                topics.set_group_settings(group, settings.clone());
-            }
-            return Some(Vec::new());
-        }
-        if delta.topics.is_empty() && delta.groups.is_empty() {
-            return None;
-        }
-        // Remove deleted topics first, because a new topic may reuse the name.
-        let removed = delta.topics.iter().filter(|id| !image.topics.contains_key(*id));
-        let removed = removed.filter_map(|id| Some((topics.remove(*id)?, *id))).collect();
-        delta
-            .topics
-            .iter()
-            .filter_map(|id| image.topics.get(id))
-            .for_each(|topic| topics.insert(&topic.name, info(topic)));
-        for group in &delta.groups {
-            let settings = image.resource_config(ResourceKind::Group, group).cloned().unwrap_or_default();
-            topics.set_group_settings(group, settings);
-        }
-        Some(removed)
-    }
 }
 
 /// Builds the coordinator configuration from the Kafka broker configs.
@@ -492,7 +443,7 @@ fn class_of(kind: CoordinatorKind) -> Memory {
 impl Coordinators {
     /// Starts loading a coordinator for each internal topic partition that this core has begun to lead, and notifies
     /// the coordinators of topic changes.
-    pub(super) fn open_coordinators(self: &Rc<Self>, image: &MetadataImage, delta: &MetadataDelta) {
+    pub(super) fn open_coordinators(self: &Rc<Self>, image: &Arc<MetadataImage>, delta: &MetadataDelta) {
         for kind in CoordinatorKind::ALL {
             let Some(topic) = image.topic(kind.topic()) else { continue };
             for partition in 0..topic.partitions.len() as i32 {
@@ -503,12 +454,12 @@ impl Coordinators {
                 }
             }
         }
-        // Once topic tracking has begun, it must see every delta, even with no coordinator loaded: one may be loaded
-        // again later.
-        if self.slots.borrow().is_empty() && !self.tracks_topics.get() {
+        let before = self.topics.replace_with(|before| Rc::new(before.next(image, delta, &self.context.settings)));
+        if self.slots.borrow().is_empty() || delta.topics.is_empty() && delta.groups.is_empty() {
             return;
         }
-        let Some(removed) = self.update_topics(image, delta).map(Arc::new) else { return };
+        let removed = delta.topics.iter().filter(|id| !image.topics.contains_key(*id));
+        let removed = Arc::new(Vec::from_iter(removed.filter_map(|id| Some((before.name(*id)?.to_owned(), *id)))));
         for id in self.slots.borrow().keys() {
             self.push(Input::TopicsChanged(*id, Some(removed.clone())));
         }
@@ -759,7 +710,7 @@ impl Coordinators {
             now_ms,
             wall_clock_ms: self.context.io.wall_clock_ms(),
             clock_is_suspect: self.context.steady_clock.is_suspect(&self.context.io),
-            topics: &topics,
+            topics: &*topics,
             has_space,
             max_record_bytes: max_batch_bytes.saturating_sub(BATCH_OVERHEAD),
             memory_left: self.reserve.memory_left(memory),

@@ -10,7 +10,8 @@ use engine::protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use engine::protocol::request_frame;
 
 use crate::broker::{Broker, Folder};
-use crate::metrics::{get, http_address};
+use crate::budgets::read_costs;
+use crate::metrics::http_address;
 use crate::security::write_file;
 
 const MEMORY_BYTES: i64 = 256 << 20;
@@ -114,12 +115,6 @@ impl Node {
         }
         bytes
     }
-}
-
-fn read_costs(address: SocketAddr) -> Costs {
-    let page = get(address, "/costs").1;
-    let entries = page.lines().filter_map(|line| line.split_once(' '));
-    entries.map(|(name, value)| (name.to_owned(), value.parse().expect("a cost is a number"))).collect()
 }
 
 /// The result of sending a request.

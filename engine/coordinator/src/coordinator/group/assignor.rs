@@ -64,7 +64,7 @@ impl Assignor {
         self,
         members: &[Subscriber<'_>],
         subscribers: Subscribers<'_>,
-        topics: &Topics,
+        topics: &dyn Topics,
     ) -> Vec<Assignment> {
         assert!(members.is_sorted_by_key(|member| member.id), "members must be sorted by id, which breaks ties");
         // Topics that do not exist (yet) have nothing to assign.
@@ -243,9 +243,10 @@ fn uneven_pair(subscriber: Option<(usize, usize)>, owner: Option<(usize, usize)>
 mod tests {
     use super::*;
     use crate::coordinator::TopicInfo;
+    use crate::coordinator::test_topics::TestTopics;
 
-    fn topics(partitions: &[i32]) -> Topics {
-        Topics::new(
+    fn topics(partitions: &[i32]) -> TestTopics {
+        TestTopics::new(
             (1u8..)
                 .zip(partitions)
                 .map(|(id, partitions)| (format!("t{id}"), TopicInfo { id: Uuid([id; 16]), partitions: *partitions })),
@@ -263,7 +264,11 @@ mod tests {
         Member { topics: topics.iter().map(|id| format!("t{id}")).collect(), ..Default::default() }
     }
 
-    fn assign(assignor: Assignor, members: &BTreeMap<String, Member>, topics: &Topics) -> BTreeMap<String, Assignment> {
+    fn assign(
+        assignor: Assignor,
+        members: &BTreeMap<String, Member>,
+        topics: &dyn Topics,
+    ) -> BTreeMap<String, Assignment> {
         let mut subscribers = Subscribers::new();
         for (index, member) in members.values().enumerate() {
             member.topics.iter().for_each(|topic| subscribers.entry(topic).or_default().push(index));
@@ -282,7 +287,7 @@ mod tests {
     }
 
     /// Asserts that each partition has exactly one owner, which subscribes to its topic.
-    fn check(members: &BTreeMap<String, Member>, topics: &Topics, assigned: &BTreeMap<String, Assignment>) {
+    fn check(members: &BTreeMap<String, Member>, topics: &dyn Topics, assigned: &BTreeMap<String, Assignment>) {
         let mut owned = BTreeSet::new();
         for (id, all) in assigned {
             for (topic, partitions) in all {

@@ -309,7 +309,7 @@ impl ConsumerGroup {
     }
 
     /// Builds the group's entry in a ConsumerGroupDescribe response.
-    pub(crate) fn describe(&self, config: &GroupConfig, topics: &Topics) -> DescribedGroup<'static> {
+    pub(crate) fn describe(&self, config: &GroupConfig, topics: &dyn Topics) -> DescribedGroup<'static> {
         let described = |assignment: &Assignment| DescribedAssignment {
             topic_partitions: list_partitions!(assignment, TopicPartitions, topics),
         };

@@ -370,11 +370,11 @@ impl<P: Protocol> Membership<P> {
 
     /// Returns the group's own value of the group config whose name is [`Protocol::NAME`], a dot and `suffix`.
     pub(super) fn own_config<T: std::str::FromStr>(&self, cx: &GroupContext<'_, '_>, suffix: &str) -> Option<T> {
-        cx.context.topics.group_config(&self.id, P::NAME, suffix)
+        cx.context.topics.group_setting(&self.id, &[P::NAME, suffix].join("."))?.trim().parse().ok()
     }
 
     fn settings<'c>(cx: &GroupContext<'c, '_>) -> (&'c MembershipConfig, u64) {
-        P::settings(cx.config, cx.context.topics.assignment_intervals)
+        P::settings(cx.config, cx.context.topics.assignment_intervals())
     }
 
     pub(super) fn heartbeat_interval_ms(&self, cx: &GroupContext<'_, '_>) -> i32 {
@@ -462,7 +462,7 @@ impl<P: Protocol> Membership<P> {
 impl<P: Protocol<Key = Uuid>> Membership<P> {
     /// Returns true if the target of member `id` has a topic for which `is_wanted` is false. Such a member does not
     /// wait for the assignment interval.
-    pub(super) fn has_unwanted_target(&self, topics: &Topics, id: &str, is_wanted: impl Fn(&str) -> bool) -> bool {
+    pub(super) fn has_unwanted_target(&self, topics: &dyn Topics, id: &str, is_wanted: impl Fn(&str) -> bool) -> bool {
         !self.targets.get(id).into_iter().flatten().filter_map(|(id, _)| topics.name(*id)).all(is_wanted)
     }
 }
@@ -488,7 +488,7 @@ pub(super) fn millis(timeout_ms: i32) -> u64 {
 
 /// Hashes the names, ids and partition counts of the topics in `names`, in their order. The hash is stable across
 /// restarts, and is 0 if none of the topics exists.
-pub(super) fn topics_hash<'n>(names: impl Iterator<Item = &'n str>, topics: &Topics) -> i64 {
+pub(super) fn topics_hash<'n>(names: impl Iterator<Item = &'n str>, topics: &dyn Topics) -> i64 {
     let existing = names.filter_map(|name| Some((name, topics.get(name)?)));
     existing.fold(0, |hash, (name, topic)| {
         [name.as_bytes(), &topic.id.0, &topic.partitions.to_be_bytes()].into_iter().fold(hash, extend_hash)

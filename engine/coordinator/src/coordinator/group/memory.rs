@@ -115,7 +115,7 @@ impl GroupCoordinator {
         // A downgrade adds the record of the classic group, and a regex can match every topic.
         GROWTH_BYTES
             + SUBSCRIPTION_GROWTH_FACTOR * subscription_bytes
-            + PARTITION_GROWTH_BYTES * context.topics.partitions
+            + PARTITION_GROWTH_BYTES * context.topics.partition_count()
             + self.group_bytes(id)
     }
 

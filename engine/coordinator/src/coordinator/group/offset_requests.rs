@@ -33,7 +33,7 @@ const MEMBER_EPOCH_TRANSACTION_VERSION: i16 = 6;
 /// Returns the id of the topic `name`. `requested_id` is the id that the client gave, or zero if it gave the name.
 ///
 /// The handler has checked the topic, but the topic may have been deleted or replaced since.
-fn current_topic_id(topics: &Topics, name: &str, requested_id: Uuid) -> Result<Uuid, ErrorCode> {
+fn current_topic_id(topics: &dyn Topics, name: &str, requested_id: Uuid) -> Result<Uuid, ErrorCode> {
     let current = topics.get(name).map(|topic| topic.id);
     match requested_id.is_zero() {
         true => current.ok_or(ErrorCode::UnknownTopicOrPartition),
@@ -334,7 +334,7 @@ impl GroupCoordinator {
 
     pub(super) fn fetch(
         &self,
-        known: &Topics,
+        known: &dyn Topics,
         request: &OffsetFetchRequestGroup<'static>,
         stable: bool,
         mut bytes_left: usize,

@@ -52,7 +52,7 @@ impl Position {
 
 impl GroupCoordinator {
     /// Returns the groups whose ids follow `after`, until they have `limit` partitions. A group is never split.
-    pub fn positions(&self, topics: &Topics, after: Option<&str>, limit: usize) -> Vec<GroupPositions> {
+    pub fn positions(&self, topics: &dyn Topics, after: Option<&str>, limit: usize) -> Vec<GroupPositions> {
         let mut page = Vec::new();
         let mut size = 0;
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -68,7 +68,7 @@ impl GroupCoordinator {
     }
 
     /// Returns the positions of group `id` in all partitions of its topics, or `None` if there is no such group.
-    pub(super) fn positions_of(&self, topics: &Topics, id: &str) -> Option<GroupPositions> {
+    pub(super) fn positions_of(&self, topics: &dyn Topics, id: &str) -> Option<GroupPositions> {
         let group = self.groups.get(id)?;
         let mut names = BTreeSet::from_iter(self.baselines.topics(id).chain(self.offsets.topics_of(id)));
         if let Group::Share(group) = group {

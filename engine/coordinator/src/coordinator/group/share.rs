@@ -162,7 +162,7 @@ impl ShareGroup {
     /// Returns true if the target assignment is out of date, because its partitions differ from the assignable ones. A
     /// partition is assignable if a member subscribes to its topic and the share coordinator has created its delivery
     /// state.
-    fn awaits_assignment(&self, topics: &Topics) -> bool {
+    fn awaits_assignment(&self, topics: &dyn Topics) -> bool {
         let Some(known) = &self.protocol.partitions else { return false };
         let mut assigned = Assignment::new();
         for (topic, partitions) in self.targets.values().flatten() {
@@ -193,7 +193,7 @@ impl ShareGroup {
     }
 
     /// Builds the group's entry in a ShareGroupDescribe response.
-    pub(crate) fn describe(&self, topics: &Topics) -> DescribedGroup<'static> {
+    pub(crate) fn describe(&self, topics: &dyn Topics) -> DescribedGroup<'static> {
         let member = |(id, member): (&String, &membership::Member<Uuid, ()>)| DescribedMember {
             member_id: id.clone().into(),
             rack_id: member.metadata.rack_id.clone().map(Into::into),

@@ -2,7 +2,8 @@
 //! after log replay.
 
 use super::*;
-use crate::coordinator::{Producer, Record, TopicInfo, Topics};
+use crate::coordinator::test_topics::TestTopics;
+use crate::coordinator::{Producer, Record, TopicInfo};
 use crate::limits::INCREMENTAL_STEP_BYTES;
 use crate::protocol::Uuid;
 use crate::protocol::messages::join_group::JoinGroupRequestProtocol;
@@ -30,7 +31,7 @@ pub(in crate::coordinator::group) struct Harness {
     now_ms: u64,
     bits: u64,
     last_ticket: Ticket,
-    topics: Topics,
+    topics: TestTopics,
     pub(in crate::coordinator::group) has_space: bool,
     pub(in crate::coordinator::group) clock_is_suspect: bool,
     pub(in crate::coordinator::group) max_record_bytes: usize,
@@ -54,7 +55,7 @@ impl Harness {
             now_ms: 1_000_000,
             bits: 1,
             last_ticket: 0,
-            topics: Topics::new([topic("t", 1, 6), topic("u", 2, 3)]),
+            topics: TestTopics::new([topic("t", 1, 6), topic("u", 2, 3)]),
             has_space: true,
             clock_is_suspect: false,
             max_record_bytes: 1 << 20,

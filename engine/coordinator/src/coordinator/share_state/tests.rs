@@ -1,10 +1,11 @@
 use super::*;
-use crate::coordinator::{StateMachine, TopicInfo, Topics};
+use crate::coordinator::test_topics::TestTopics;
+use crate::coordinator::{StateMachine, TopicInfo};
 
 const TOPIC: Uuid = Uuid([3; 16]);
 
-fn topics() -> Topics {
-    Topics::new([("t".to_owned(), TopicInfo { id: TOPIC, partitions: 2 })])
+fn topics() -> TestTopics {
+    TestTopics::new([("t".to_owned(), TopicInfo { id: TOPIC, partitions: 2 })])
 }
 
 fn key(partition: i32) -> SharePartitionKey {
@@ -13,7 +14,7 @@ fn key(partition: i32) -> SharePartitionKey {
 
 struct Harness {
     machine: ShareCoordinator,
-    topics: Topics,
+    topics: TestTopics,
     /// The records that have not been pruned. The first is at offset `start`.
     log: Vec<Record>,
     start: i64,
@@ -232,7 +233,7 @@ fn unknown_partitions_are_rejected_and_deleted_topics_dropped() {
     assert_eq!(summary(&mut harness, 1), Ok(3));
     assert_eq!(summary(&mut harness, 0), Ok(-1));
     assert_eq!(summary(&mut harness, 2), Err(ErrorCode::UnknownTopicOrPartition));
-    harness.topics = Topics::default();
+    harness.topics = TestTopics::default();
     harness.step(ShareCoordinator::topics_changed);
     assert_eq!((harness.restarted().states.len(), harness.machine.memory_bytes()), (0, 0));
 }
@@ -264,7 +265,7 @@ fn pruning_keeps_log_short() {
     assert_eq!((cold.start_offset, cold.state_epoch), (7, 1));
 
     // The records of deleted states are all pruned, even after a restart.
-    harness.topics = Topics::default();
+    harness.topics = TestTopics::default();
     harness.step(ShareCoordinator::topics_changed);
     harness.machine = harness.restarted();
     harness.step(|machine, context| {
@@ -279,7 +280,7 @@ fn pruning_keeps_log_short() {
 fn cold_snapshots_are_incremental() {
     let mut harness = Harness::new(0);
     let states = 5;
-    harness.topics = Topics::new([("t".to_owned(), TopicInfo { id: TOPIC, partitions: states + 1 })]);
+    harness.topics = TestTopics::new([("t".to_owned(), TopicInfo { id: TOPIC, partitions: states + 1 })]);
     let batch = |at: i64| write_share_group_state::StateBatch {
         first_offset: at,
         last_offset: at,

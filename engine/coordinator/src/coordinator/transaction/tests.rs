@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::coordinator::{Record, Topics};
+use crate::coordinator::Record;
+use crate::coordinator::test_topics::TestTopics;
 
 const ID: &str = "app-1";
 /// Large enough that tests do not normally trigger a snapshot.
@@ -38,7 +39,7 @@ impl World {
     }
 
     fn with<T>(&mut self, act: impl FnOnce(&mut TransactionCoordinator, &mut Context<'_>) -> T) -> T {
-        let topics = Topics::default();
+        let topics = TestTopics::default();
         let mut random = || 4;
         let wall_clock_ms = 1_700_000_000_000 + self.now_ms as i64;
         act(

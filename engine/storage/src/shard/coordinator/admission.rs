@@ -220,7 +220,7 @@ impl Coordinators {
     async fn resolve_regex(&self, mut lookup: RegexLookup) -> ResolvedRegex {
         let mut yield_budget = TimedYieldBudget::new(&self.context.io, PATTERN_TIME);
         let mut reservation = self.context.memory_budget.empty_reservation(Memory::Groups);
-        while lookup.advance(&self.topics.borrow()) {
+        while lookup.advance(&**self.topics.borrow()) {
             reservation.force_resize(lookup.memory_bytes());
             if !yield_budget.next().await {
                 lookup.time_out();

@@ -397,7 +397,7 @@ fn check_generation(member: &Member, generation: i32) -> Result<(), GroupError> 
 
 /// Converts partitions listed by topic name to an assignment by topic id. Skips topics and partitions that do not
 /// exist.
-fn named_partitions<'n>(named: impl Iterator<Item = (&'n str, Vec<i32>)>, topics: &Topics) -> Assignment {
+fn named_partitions<'n>(named: impl Iterator<Item = (&'n str, Vec<i32>)>, topics: &dyn Topics) -> Assignment {
     assignment(named.filter_map(|(name, mut partitions)| {
         let topic = topics.get(name)?;
         if planted!(CopiesMemberIdPerPartition) {
@@ -422,7 +422,7 @@ fn without(mut assigned: Assignment, already_assigned: &Assignment) -> Assignmen
 }
 
 /// Decodes an assignment serialized by a classic leader. Returns an empty assignment if it is malformed.
-fn read_assignment(bytes: &[u8], topics: &Topics) -> Assignment {
+fn read_assignment(bytes: &[u8], topics: &dyn Topics) -> Assignment {
     let Some(assignment) = parse_assignment(bytes) else { return Assignment::new() };
     named_partitions(
         assignment.assigned_partitions.iter().map(|topic| (&*topic.topic, topic.partitions.clone())),
@@ -440,7 +440,7 @@ fn parse_assignment(bytes: &[u8]) -> Option<ConsumerProtocolAssignment<'_>> {
 
 /// Serializes an assignment for the SyncGroup response to a classic-protocol member. `metadata` is the member's
 /// serialized subscription, which determines the format version to use.
-fn assignment_bytes(assigned: &Assignment, metadata: &[u8], topics: &Topics) -> Vec<u8> {
+fn assignment_bytes(assigned: &Assignment, metadata: &[u8], topics: &dyn Topics) -> Vec<u8> {
     let newest = *ConsumerProtocolAssignment::VERSIONS.end();
     let version = Decoder::new(metadata).i16().unwrap_or(0).clamp(0, newest);
     let topic = |(id, partitions): (&Uuid, &BTreeSet<i32>)| {

@@ -123,7 +123,7 @@ impl RegexLookup {
 
     /// Continues the search for topics that match the regex. The first call compiles the regex, and each later call
     /// tests one topic name. Returns false when the search is finished.
-    pub fn advance(&mut self, topics: &Topics) -> bool {
+    pub fn advance(&mut self, topics: &dyn Topics) -> bool {
         let Ok(matching) = &mut self.found.topics else { return false };
         let Some(pattern) = &mut self.pattern else {
             self.found.changes = topics.change_count();

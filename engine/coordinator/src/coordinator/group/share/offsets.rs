@@ -112,7 +112,7 @@ impl StatePartitions {
 
     /// Returns the partitions of the topics in `names` that may be assigned to share group members. A partition may be
     /// assigned once the share coordinator has created its delivery state.
-    pub(super) fn assignable(&self, names: &SubscribedTopics, topics: &Topics) -> Assignment {
+    pub(super) fn assignable(&self, names: &SubscribedTopics, topics: &dyn Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;
             (names.contains(name) && !known.partitions.is_empty()).then(|| (*id, known.partitions.clone()))
@@ -122,7 +122,7 @@ impl StatePartitions {
 
     /// Returns a copy of these partition lists without the topics that no longer exist in `topics`. Returns `None` if
     /// there is nothing to remove.
-    pub(crate) fn without_missing(&self, topics: &Topics) -> Option<StatePartitions> {
+    pub(crate) fn without_missing(&self, topics: &dyn Topics) -> Option<StatePartitions> {
         let exists = |id: &Uuid| topics.name(*id).is_some();
         if self.initializing.keys().chain(self.initialized.keys()).chain(self.deleting.keys()).all(exists) {
             return None;

@@ -15,7 +15,7 @@ const MAX_COPIES: usize = 4;
 pub(in crate::coordinator::group) fn max_growth(
     group: Option<&StreamsGroup>,
     request: &StreamsGroupHeartbeatRequest<'_>,
-    topics: &Topics,
+    topics: &dyn Topics,
 ) -> usize {
     let offsets = request.task_offsets.iter().chain(&request.task_end_offsets).flatten();
     let offset_bytes: usize = offsets.map(|it| element_bytes(it.subtopology_id.len())).sum();
@@ -44,7 +44,7 @@ fn topology_bytes(it: &Subtopology<'_>) -> usize {
 
 /// A group assigns tasks only while all its inputs exist, so a subtopology has at most as many as its largest input has
 /// partitions.
-fn task_bytes<'t>(id: &str, inputs: impl Iterator<Item = &'t str>, topics: &Topics) -> usize {
+fn task_bytes<'t>(id: &str, inputs: impl Iterator<Item = &'t str>, topics: &dyn Topics) -> usize {
     let tasks = inputs.filter_map(|name| topics.get(name)).map(|topic| topic.partitions as usize).max().unwrap_or(0);
     tasks * (1 + MAX_STANDBY_REPLICAS) * (PARTITION_GROWTH_BYTES + MAX_COPIES * id.len())
 }

@@ -399,7 +399,7 @@ impl StreamsGroup {
     }
 
     /// Lists the input partitions of the tasks of each member with an endpoint, for interactive queries.
-    fn endpoints(&self, topology: &Topology, topics: &Topics) -> Vec<EndpointToPartitions<'static>> {
+    fn endpoints(&self, topology: &Topology, topics: &dyn Topics) -> Vec<EndpointToPartitions<'static>> {
         // The inputs of each subtopology with their partition counts, largest first.
         let mut inputs = BTreeMap::new();
         for it in topology.subtopologies().iter().filter(|_| self.protocol.plan.problem.is_none()) {

@@ -72,7 +72,7 @@ pub(super) struct Plan {
 type Counts<'t> = BTreeMap<&'t str, i32>;
 
 impl Plan {
-    pub(super) fn new(topology: &Topology, topics: &Topics, max_record_bytes: usize) -> Plan {
+    pub(super) fn new(topology: &Topology, topics: &dyn Topics, max_record_bytes: usize) -> Plan {
         let existing = |name: &str| topics.get(name).map(|topic| topic.partitions);
         let subtopologies = match count_partitions(topology, &existing, max_record_bytes) {
             Ok(subtopologies) => subtopologies,
@@ -88,7 +88,11 @@ impl Plan {
     }
 
     /// Returns the internal topics that have yet to be created.
-    pub(super) fn missing_topics(&self, topology: &Topology, topics: &Topics) -> impl Iterator<Item = InternalTopic> {
+    pub(super) fn missing_topics(
+        &self,
+        topology: &Topology,
+        topics: &dyn Topics,
+    ) -> impl Iterator<Item = InternalTopic> {
         let subtopologies = topology.subtopologies().iter().zip(&self.subtopologies);
         let all = subtopologies.flat_map(|(subtopology, (_, counts))| internal_topics_of(subtopology).zip(counts));
         all.filter(|(topic, _)| topics.get(&topic.name).is_none()).map(|(topic, partitions)| InternalTopic {

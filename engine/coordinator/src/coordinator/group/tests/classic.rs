@@ -467,7 +467,7 @@ fn offsets_of_empty_groups_expire() {
 fn topic_deletion_removes_offsets() {
     let mut harness = Harness::new();
     harness.commit("g", -1, "", 5);
-    harness.topics = Topics::default();
+    harness.topics = TestTopics::default();
     harness.step(|coordinator, context| coordinator.topics_changed(context, None));
     assert_eq!(harness.committed("g").0, -1);
     harness.restart();
@@ -495,7 +495,7 @@ fn topic_recreation_removes_offsets() {
     harness.topics.insert("t", TopicInfo { id: Uuid([8; 16]), partitions: 6 });
     harness.step(|coordinator, context| coordinator.topics_changed(context, None));
     assert_eq!(harness.committed("g").0, -1);
-    harness.topics = Topics::default();
+    harness.topics = TestTopics::default();
     assert_eq!(harness.commit("g", -1, "", 8), ErrorCode::UnknownTopicOrPartition);
 }
 

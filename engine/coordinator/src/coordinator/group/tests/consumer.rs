@@ -367,14 +367,14 @@ fn regex_tracks_topic_changes() {
     harness.settle(&mut [&mut a]);
     assert_eq!(a.owned_count(), 6);
     let topic = |name: &str, id: u8, partitions| (name.to_owned(), TopicInfo { id: Uuid([id; 16]), partitions });
-    harness.topics = Topics::new([topic("t", 1, 6), topic("u", 2, 3), topic("xy", 3, 2), topic("__x", 4, 2)]);
+    harness.topics = TestTopics::new([topic("t", 1, 6), topic("u", 2, 3), topic("xy", 3, 2), topic("__x", 4, 2)]);
     harness.step(|coordinator, context| coordinator.topics_changed(context, None));
     harness.settle(&mut [&mut a]);
     assert_eq!(a.owned_count(), 10, "the regex also matches the internal topic");
     harness.restart();
     harness.settle(&mut [&mut a]);
     let (epoch, owned_count) = (a.epoch, a.owned_count());
-    harness.topics = Topics::new([topic("t", 1, 6), topic("u", 2, 9)]);
+    harness.topics = TestTopics::new([topic("t", 1, 6), topic("u", 2, 9)]);
     harness.step(|coordinator, context| coordinator.topics_changed(context, None));
     harness.settle(&mut [&mut a]);
     assert_eq!((a.epoch, a.owned_count(), owned_count), (epoch + 1, 6, 10));

@@ -165,7 +165,7 @@ fn failed_initialization_is_retried() {
     harness.initialized(&fourth, true);
     assert_eq!(harness.initialized_partitions().keys().copied().collect::<Vec<_>>(), [T, U]);
     // Deleting a topic removes its initialized partitions.
-    harness.topics = Topics::new([("t".to_owned(), TopicInfo { id: T, partitions: 7 })]);
+    harness.topics = TestTopics::new([("t".to_owned(), TopicInfo { id: T, partitions: 7 })]);
     harness.step(|coordinator, context| coordinator.topics_changed(context, None));
     assert_eq!(harness.initialized_partitions().keys().copied().collect::<Vec<_>>(), [T]);
     let (_, more) = harness.share_heartbeat("a", 1, &[]);

@@ -26,7 +26,7 @@ struct World {
     log: BTreeMap<i64, Entry>,
     /// Every entry ever appended, including deleted ones.
     all: BTreeMap<i64, Entry>,
-    topics: Topics,
+    topics: TestTopics,
     now_ms: u64,
     bits: u64,
     end: i64,
@@ -204,7 +204,7 @@ impl World {
 #[test]
 fn pruned_log_restores_full_state() {
     for seed in 0..40 {
-        let topics = Topics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
+        let topics = TestTopics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
         let (log, all) = (BTreeMap::new(), BTreeMap::new());
         let coordinator = replayed(&log);
         let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: seed, end: 0, prune_count: 0 };
@@ -223,7 +223,7 @@ fn pruned_log_restores_full_state() {
 
 #[test]
 fn snapshot_preserves_pending_transactional_offset() {
-    let topics = Topics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
+    let topics = TestTopics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
     let (log, all) = (BTreeMap::new(), BTreeMap::new());
     let coordinator = replayed(&log);
     let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: 1, end: 0, prune_count: 0 };

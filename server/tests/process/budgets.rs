@@ -213,7 +213,7 @@ fn controller_keeps_at_most_one_very_large_reply() {
         let error = client.request(&request, 5, |response| response.responses[0].error_code);
         assert_eq!(error.expect("the broker responds"), ErrorCode::UnknownTopicOrPartition.code());
     }
-    await_some("the release of the replies", || (allocated_bytes() - before < 2 * REPLY_BYTES).then_some(()));
+    await_some("the release of the replies", || (allocated_bytes() - before < REPLY_BYTES * 3 / 2).then_some(()));
 }
 
 /// Regression test: each shard with a coordinator had its own copy of all topic names and group configs.

@@ -87,14 +87,24 @@ fn fetch_jwks(keystore: &str, has_truststore: bool, response: &str) -> String {
     broker.log()
 }
 
+/// Asserts that [`fetch_jwks`] fails with a reason that contains `words`. The broker fetches on a thread of low priority,
+/// which can time out on an overloaded machine. Such an attempt is repeated.
+fn assert_fetch_fails(keystore: &str, has_truststore: bool, response: &str, words: &str) {
+    await_some(words, || {
+        let log = fetch_jwks(keystore, has_truststore, response);
+        let has_reason = |words| log.lines().any(|line| line.contains("cannot refresh") && line.contains(words));
+        assert!(has_reason(words) || has_reason("timed out"), "{log}");
+        has_reason(words).then_some(())
+    });
+}
+
 #[test]
 fn jwks_endpoint_is_verified_with_the_truststore_of_the_login_module() {
     // The first message shows that the document has arrived.
     for (keystore, has_truststore, words) in
         [("server.pem", true, "is not a JWKS"), ("v1.pem", true, "-extfile"), ("server.pem", false, "certificate")]
     {
-        let log = fetch_jwks(keystore, has_truststore, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}");
-        assert!(log.lines().any(|line| line.contains("cannot refresh") && line.contains(words)), "{log}");
+        assert_fetch_fails(keystore, has_truststore, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}", words);
     }
 }
 
@@ -106,7 +116,6 @@ fn jwks_fetch_follows_no_redirect_and_is_limited_in_size_and_time() {
         (endless.as_str(), "larger than the limit"),
         ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{", "timed out"),
     ] {
-        let log = fetch_jwks("server.pem", true, response);
-        assert!(log.contains(words), "{log}");
+        assert_fetch_fails("server.pem", true, response, words);
     }
 }

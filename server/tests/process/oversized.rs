@@ -294,8 +294,14 @@ fn brokers_that_replicate_to_each_other_stay_within_memory() {
                 client.produce(b"small").expect("the broker responds").0 == 0
             })
         });
+        // On a slow machine, a follower leaves the ISR while it waits for memory. A retry would then append another copy
+        // of the batch and delay the follower further, so the next record confirms the commit instead.
+        let appended = [ErrorCode::None, ErrorCode::NotEnoughReplicasAfterAppend].map(ErrorCode::code);
+        await_some("the batch to be appended", || {
+            appended.contains(&client.produce_batch(batch.to_vec()).expect("the broker responds").0).then_some(())
+        });
         await_some("the batch to be committed", || {
-            (client.produce_batch(batch.to_vec()).expect("the broker responds").0 == 0).then_some(())
+            (client.produce(b"next").expect("the broker responds").0 == 0).then_some(())
         });
     };
     // A broker can receive a batch of the first size while it holds its own, but not one of the second size.

@@ -213,7 +213,12 @@ fn controller_keeps_at_most_one_very_large_reply() {
         let error = client.request(&request, 5, |response| response.responses[0].error_code);
         assert_eq!(error.expect("the broker responds"), ErrorCode::UnknownTopicOrPartition.code());
     }
-    await_some("the release of the replies", || (allocated_bytes() - before < REPLY_BYTES * 3 / 2).then_some(()));
+    // The wait is short, because the periodic requests of the brokers release all replies after a minute.
+    let is_released = (0..100).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        allocated_bytes() - before < REPLY_BYTES * 3 / 2
+    });
+    assert!(is_released, "the controller holds {} more bytes than before", allocated_bytes() - before);
 }
 
 /// Regression test: each shard with a coordinator had its own copy of all topic names and group configs.

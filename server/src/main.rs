@@ -342,6 +342,14 @@ impl Node {
     }
 }
 
+/// Ends the process from a task of a core. `std::process::exit` would first destroy the core's thread-local variables.
+/// That drops the runnable tasks, whose destructors use the same variables and panic.
+#[expect(unsafe_code, reason = "the standard library has no _exit")]
+fn exit_without_destructors(status: i32) -> ! {
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(status) }
+}
+
 /// Flushes the log output and exits the process, with status 1 if `outcome` is an error. The first core to finish
 /// running calls this, without waiting for the other cores.
 fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
@@ -350,7 +358,7 @@ fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
         Ok(()) => {
             files.remove();
             logging::finish(None);
-            std::process::exit(0)
+            exit_without_destructors(0)
         }
         // The node has no replicas left, and a service manager must not restart it.
         Err(error) if error.to_string().contains(engine::quorum::member::DECOMMISSIONED) => {
@@ -359,14 +367,14 @@ fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
                 tracing::info!("{error}");
                 files.remove();
                 logging::finish(None);
-                std::process::exit(0)
+                exit_without_destructors(0)
             })
         }
         // Every core sees the failure. The first one reports it and exits.
         Err(error) => ERROR_REPORTED.call_once(|| {
             files.remove();
             logging::finish(Some(&with_period(&error.to_string())));
-            std::process::exit(1)
+            exit_without_destructors(1)
         }),
     }
 }

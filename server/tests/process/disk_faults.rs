@@ -7,7 +7,7 @@ use std::fs;
 
 use engine::protocol::ErrorCode;
 
-use super::broker::{Broker, Exited, Folder, INJECTED};
+use super::broker::{Broker, Exited, Folder, INJECTED, command};
 use super::client::Client;
 
 /// Large enough to tell a record's commit group from other writes by its size.
@@ -79,6 +79,27 @@ fn nothing_is_acknowledged_after_a_failed_journal_write() {
         }
     }
     assert!(faulted_records > 0, "no fault hit the write of a record");
+}
+
+/// Regression test: the exit destroyed the scheduler's queue of runnable tasks, which then aborted the process.
+#[test]
+fn busy_broker_on_epoll_exits_cleanly_after_a_disk_failure() {
+    for number in 30..40 {
+        let folder = Folder::new("busy-exit");
+        let mut command = command(&folder);
+        command.args(["--listen", "127.0.0.1:0", "--http", "off", "--io", "epoll"]);
+        command.env("CORELOG_FAULT", format!("eio:durable-write:{number}"));
+        let broker = Broker::spawn(&folder, &mut command).expect("startup finishes before the injected fault");
+        let mut clients = [(); 16].map(|()| Client::connect(broker.address).expect("the broker is listening"));
+        assert_eq!(clients[0].create_topic().expect("the broker responds"), 0);
+        std::thread::scope(|scope| {
+            for client in &mut clients {
+                scope.spawn(|| (0..1000).all(|number| client.produce(&value(number)).is_ok()));
+            }
+        });
+        let ended = broker.wait_for_exit();
+        assert!(ended.failed_cleanly() && ended.log.contains("the disk has failed"), "{ended:?}");
+    }
 }
 
 /// Starts, loads and stops a broker whose `number`-th flush fails. Returns its exit and the acknowledged record count,

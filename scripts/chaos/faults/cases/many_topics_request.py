@@ -1,11 +1,12 @@
-"""Sends a validate-only CreateTopics with 100,000 names. Other clients must still get topics and producer ids."""
+"""Sends a validate-only CreateTopics with 65,000 names. Other clients must still get topics and producer ids."""
 
 import struct
 import time
 
 from wire import text
 
-NAMES = 100_000
+# With 256 MiB, a request may have 65,536 array elements.
+NAMES = 65_000
 
 
 def many_topics(c):

@@ -1,10 +1,11 @@
-"""Sends a Fetch that lists one partition 100,000 times, then one that also waits for a record."""
+"""Sends a Fetch that lists one partition 65,000 times, then one that also waits for a record."""
 
 import time
 
 from wire import FETCH, batch, fetch, record
 
-NAMED = 100_000
+# With 256 MiB, a request may have 65,536 array elements.
+NAMED = 65_000
 
 
 def one_fetch(c):

@@ -1,14 +1,19 @@
-"""Checks memory and startup time with 10,000 producers in each of 200 partitions."""
+"""Checks memory and startup time with 10,000 producers in each of 200 partitions.
+
+Their state does not fit. By default, the broker keeps the first producers and refuses the others. If producers may
+expire at once, it accepts all and keeps the last.
+"""
 
 import os
 
 from wire import NONE, PRODUCE, batch, produce, read, record
 
 PARTITIONS, PRODUCERS = 200, 10_000
+NOT_ENOUGH_REPLICAS = 19
 
 
-def producers(c):
-    broker = c.start(memory=512, journal=None)
+def producers(c, settings, expected_codes, kept_producer):
+    broker = c.start(memory=512, journal=None, settings=settings)
     client = c.client(broker, timeout=120)
     client.create("t", PARTITIONS)
     codes = set()
@@ -19,7 +24,7 @@ def producers(c):
             response = client.receive()
             if producer % 100 == 0:
                 codes |= codes_of(response)
-        c.check("all producers are accepted", codes == {NONE}, otherwise=f"codes {codes}")
+        c.check(f"the error codes are {expected_codes}", codes == expected_codes, otherwise=f"codes {codes}")
         large = batch([record(os.urandom(100_000))])
         for number in range(1000):
             client.produce("t", [(3 * number % PARTITIONS, large), ((3 * number + 1) % PARTITIONS, large)])
@@ -28,11 +33,11 @@ def producers(c):
     broker.kill()
     broker = c.again(broker)
     c.note(f"after the start RSS {broker.memory():.0f} MiB")
-    data = batch([record(b"hello")], producer_id=PRODUCERS - 1, epoch=0, sequence=0)
+    data = batch([record(b"hello")], producer_id=kept_producer, epoch=0, sequence=0)
     response = c.client(broker).request(*PRODUCE, produce("t", [(0, data)]))["Responses"][0]["PartitionResponses"][0]
     c.check(
-        "a retry of the last producer's batch is detected as a duplicate",
-        response["ErrorCode"] == NONE and response["BaseOffset"] == PRODUCERS - 1,
+        "a retry of a kept producer's batch is detected as a duplicate",
+        response["ErrorCode"] == NONE and response["BaseOffset"] == kept_producer,
         otherwise=f"error {response['ErrorCode']}, offset {response['BaseOffset']}",
     )
 
@@ -41,4 +46,7 @@ def codes_of(response):
     return {part["ErrorCode"] for part in read(*PRODUCE, response)["Responses"][0]["PartitionResponses"]}
 
 
-VARIANTS = {"": producers}
+VARIANTS = {
+    "refused": lambda c: producers(c, [], {NONE, NOT_ENOUGH_REPLICAS}, 0),
+    "expired": lambda c: producers(c, ["producer.id.expiration.min.ms=1"], {NONE}, PRODUCERS - 1),
+}

@@ -1,11 +1,12 @@
-"""60 clients each open a fetch session with 100,000 unknown partitions, then disconnect."""
+"""60 clients each open a fetch session with 65,000 unknown partitions, then disconnect."""
 
 import struct
 import time
 
 from wire import text
 
-PARTITIONS, CLIENTS = 100_000, 60
+# With 256 MiB, a request may have 65,536 array elements.
+PARTITIONS, CLIENTS = 65_000, 60
 
 
 def sessions(c):

@@ -6,6 +6,17 @@ from offsets_load import commits
 from wire import NONE
 
 GROUPS, TOPICS, LIMIT_MS = 1000, 8, 20
+COORDINATOR_LOAD_IN_PROGRESS = 14
+
+
+def commit(client, group):
+    """Commits the offsets of `group` once its coordinator has loaded, and returns the error code."""
+    while True:
+        response = client.request("OffsetCommit", 2, commits(group, 1))
+        code = response["Topics"][0]["Partitions"][0]["ErrorCode"]
+        if code != COORDINATOR_LOAD_IN_PROGRESS:
+            return code
+        time.sleep(0.05)
 
 
 def topics_changed(c):
@@ -13,10 +24,7 @@ def topics_changed(c):
     client = c.client(broker)
     client.create("t", 1000)
     client.find_coordinator("g")
-    codes = set()
-    for number in range(GROUPS):
-        client.send("OffsetCommit", 2, commits(f"g{number}", 1))
-        codes.add(client.response("OffsetCommit", 2)["Topics"][0]["Partitions"][0]["ErrorCode"])
+    codes = {commit(client, f"g{number}") for number in range(GROUPS)}
     c.check("a million offsets are committed", codes == {NONE}, otherwise=f"codes {codes}")
     with c.others(broker, group=False) as others:
         time.sleep(2)

@@ -87,6 +87,14 @@ impl CommitWaiters {
         !std::mem::replace(&mut self.is_watched, true)
     }
 
+    /// Frees the queues if they are empty and no periodic call of `expire` will do so. Transaction markers start no
+    /// such calls, because they have no deadline.
+    pub(super) fn release_if_unwatched(&mut self) {
+        if !self.is_watched && self.len() == 0 {
+            *self = CommitWaiters::default();
+        }
+    }
+
     /// Fails the overdue waiters. If the partition has become idle, frees the queues and returns false, which ends the
     /// periodic calls.
     pub(super) fn expire(&mut self, now: Instant) -> bool {

@@ -17,6 +17,8 @@ use crate::record::batch::batches;
 
 /// The number of chunks at the end of a tail that a lookup examines first.
 const RECENT_CHUNKS: usize = 8;
+/// The number of chunks for which an empty tail keeps its memory.
+const MIN_CAPACITY: usize = 4;
 
 /// A log's most recent record batches, held in memory in offset order. Each `Chunk` is a run of consecutive batches.
 #[derive(Debug, Default)]
@@ -76,6 +78,15 @@ impl Tail {
         while self.0.front().is_some_and(|chunk| chunk.end_offset <= offset) {
             self.0.pop_front();
         }
+        self.release_capacity();
+    }
+
+    /// Keeps the tail's memory proportional to its chunks, because only they are charged. A reallocation follows the
+    /// removal of at least a third of the chunks, so its amortized cost is constant.
+    fn release_capacity(&mut self) {
+        if self.0.capacity() > 3 * self.0.len() + MIN_CAPACITY {
+            self.0.shrink_to(self.0.len() * 3 / 2 + MIN_CAPACITY);
+        }
     }
 
     /// Drops the oldest chunks from memory, at most `chunks` of them. A chunk is a run of consecutive record batches.
@@ -103,6 +114,7 @@ impl Tail {
     /// Removes all batches at or above `offset`, which must be a batch boundary.
     pub(super) fn truncate(&mut self, offset: i64) {
         self.0.truncate(self.0.partition_point(|chunk| chunk.base_offset < offset));
+        self.release_capacity();
         let Some(last) = self.0.pop_back_if(|last| last.end_offset > offset) else { return };
         let size = size_before(&last, offset);
         // Copy the bytes, because the tail cache does not track a chunk with this new end offset.
@@ -246,5 +258,27 @@ impl BatchCollector {
         if !self.copied.is_empty() {
             self.chunks.push(self.copied.split().freeze());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: each partition kept 64 bytes for every batch of the longest tail that it had ever had.
+    #[test]
+    fn memory_shrinks_with_the_number_of_chunks() {
+        let mut tail = Tail::default();
+        for base_offset in 0..10_000 {
+            let end_offset = base_offset + 1;
+            tail.push(Chunk { base_offset, end_offset, bytes: Bytes::new(), file_sequence: 0, received_s: 0 });
+        }
+        tail.truncate(1_000);
+        for offset in 1..=1_000 {
+            assert!(tail.0.capacity() <= 3 * tail.0.len() + MIN_CAPACITY);
+            assert_eq!(tail.start_offset(), Some(offset - 1));
+            tail.evict_before(offset);
+        }
+        assert_eq!(tail.0.capacity(), MIN_CAPACITY);
     }
 }

@@ -53,6 +53,11 @@ impl Shard {
             }
         }
         reply.send(Reply::WriteMarkers(pending.results().await.iter().map(|result| result.error).collect()));
+        for part in &parts {
+            if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&part.id) {
+                partition.waiters().release_if_unwatched();
+            }
+        }
     }
 
     /// Appends one transaction marker, waiting for journal space if needed. Returns the log position that must be

@@ -1,7 +1,7 @@
 //! Limits the large replies that the active controller keeps for resent requests.
 //!
-//! A node confirms a reply only with its next request, which may never come. Without a limit, a client could leave one
-//! reply of many megabytes in the controller for each broker. A request whose reply was evicted still counts as a
+//! A node confirms a reply only with its next request, which can take a minute. Without a limit, a client could leave
+//! one reply of many megabytes in the controller for each broker. A request whose reply was evicted still counts as a
 //! duplicate. If the first copy of that reply was lost too, the request times out.
 
 use std::collections::VecDeque;

@@ -6,25 +6,18 @@ from offsets_load import commits
 from wire import NONE
 
 GROUPS, TOPICS, LIMIT_MS = 1000, 8, 20
-COORDINATOR_LOAD_IN_PROGRESS = 14
-
-
-def commit(client, group):
-    """Commits the offsets of `group` once its coordinator has loaded, and returns the error code."""
-    while True:
-        response = client.request("OffsetCommit", 2, commits(group, 1))
-        code = response["Topics"][0]["Partitions"][0]["ErrorCode"]
-        if code != COORDINATOR_LOAD_IN_PROGRESS:
-            return code
-        time.sleep(0.05)
 
 
 def topics_changed(c):
-    broker = c.start(memory=2048, journal=128, settings=("offsets.topic.num.partitions=1",))
+    # All offsets must fit into the memory of one shard.
+    broker = c.start(memory=4096, journal=128, settings=("offsets.topic.num.partitions=1",))
     client = c.client(broker)
     client.create("t", 1000)
     client.find_coordinator("g")
-    codes = {commit(client, f"g{number}") for number in range(GROUPS)}
+    codes = set()
+    for number in range(GROUPS):
+        client.send("OffsetCommit", 2, commits(f"g{number}", 1))
+        codes.add(client.response("OffsetCommit", 2)["Topics"][0]["Partitions"][0]["ErrorCode"])
     c.check("a million offsets are committed", codes == {NONE}, otherwise=f"codes {codes}")
     with c.others(broker, group=False) as others:
         time.sleep(2)

@@ -102,7 +102,7 @@ pub enum Class {
     /// The decoded forms of the requests that are being handled, and the responses that are being built for them.
     DecodedRequests,
     /// The partitions that a connection remembers between requests: those of a Fetch without a session, and those in
-    /// which its transaction has been verified.
+    /// which its transaction has been verified. Also the cached authorization decisions.
     ConnectionCaches,
     /// The state of mirrors, and the responses of their sources.
     Mirror,

@@ -2,7 +2,7 @@
 //!
 //! A node confirms a reply only with its next request, which can take a minute. Without a limit, a client could leave
 //! one reply of many megabytes in the controller for each broker. A request whose reply was evicted still counts as a
-//! duplicate. If the first copy of that reply was lost too, the request times out.
+//! duplicate until the Raft term changes. If the first copy of that reply was lost too, the request times out.
 
 use std::collections::VecDeque;
 
@@ -12,9 +12,9 @@ use crate::io::Instant;
 
 /// The encoded size from which a reply is large.
 pub(super) const MIN_LARGE_REPLY_BYTES: usize = 16 << 10;
-/// The total encoded size of the cached large replies. The newest reply may exceed it alone.
+/// The maximum total encoded size of the cached large replies. The newest reply may exceed it alone.
 const MAX_BYTES: usize = 4 << 20;
-/// The number of cached large replies. A list of successes takes 32 times its encoded size in memory.
+/// The maximum number of cached large replies. A list of successes takes 32 times its encoded size in memory.
 const MAX_REPLIES: usize = 4;
 
 /// The large replies in the cache, oldest first.

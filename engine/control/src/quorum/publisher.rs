@@ -304,7 +304,7 @@ impl Publisher {
     /// Keeps a copy of `reply` for the case that the request is resent.
     fn cache_reply(&mut self, (sender, number): Requester, reply: &Message, own: Sender) {
         let Some(peer) = self.peers.get_mut(&sender.incarnation) else { return };
-        // Clients cannot choose the size of the replies of other classes.
+        // Only the replies to admin requests have a size that a client chooses.
         let encoded = (reply.class() == TrafficClass::Admin).then(|| frame::encode(&own, Version::MAX, reply));
         let bytes: usize = encoded.flatten().into_iter().flatten().map(|chunk| chunk.len()).sum();
         if bytes >= MIN_LARGE_REPLY_BYTES {

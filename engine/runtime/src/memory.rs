@@ -81,7 +81,7 @@ pub enum Class {
     /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
     RequestProcessing,
     /// The fixed memory overhead of each partition, and this core's part of the configs, ACLs, quotas and credentials.
-    /// The amounts are based on measurements.
+    /// The amounts are based on measurements. Also this core's part of the replies that the controller caches.
     Partitions,
     /// Memory for the key-to-offset map that log compaction builds.
     Compaction,

@@ -335,6 +335,8 @@ pub struct ReplicationStats {
     pub offline: Gauge,
     /// The number of this broker's replicas that have yet to join their ISR, apart from reassignments.
     pub out_of_sync_replicas: Gauge,
+    /// The size in bytes of the large replies that the controller keeps for resent requests.
+    pub cached_reply_bytes: Gauge,
     /// On the active controller, the number of partitions that an operation is moving or has yet to move.
     pub moves_left: Gauge,
     /// On the active controller, the number of partitions that an operation is moving.

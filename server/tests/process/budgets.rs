@@ -197,15 +197,17 @@ pub(crate) fn large_batch_costs(logs: &[String], client: &mut Client) -> BTreeMa
     })
 }
 
-/// Regression test: the controller kept its last reply to each broker, whatever the size.
+/// Regression test: the controller kept its last reply to each broker, whatever the size, and outside the budget.
 #[test]
-fn controller_keeps_at_most_one_very_large_reply() {
+fn controller_keeps_one_very_large_reply_and_charges_it() {
     const REPLY_BYTES: i64 = 6_000_000;
     let mut cluster = Cluster::new(97, &[0]);
     (0..3).for_each(|number| cluster.start(number, &["--memory", "512MiB"]));
     (0..3).for_each(|number| cluster.await_ready(number));
     let allocated_bytes = || read_costs(http_address(&cluster.log(0)))["AllocatedBytes"];
+    let charged_bytes = || read_costs(http_address(&cluster.log(0)))["ChargedBytes"];
     let before = allocated_bytes();
+    let charged_before = charged_bytes();
     let topic_names = (0..REPLY_BYTES / 30_000).map(|number| format!("{number:x>30000}").into()).collect();
     let request = DeleteTopicsRequest { topic_names, timeout_ms: 60_000, ..Default::default() };
     for number in 0..3 {
@@ -219,6 +221,7 @@ fn controller_keeps_at_most_one_very_large_reply() {
         allocated_bytes() - before < REPLY_BYTES * 3 / 2
     });
     assert!(is_released, "the controller holds {} more bytes than before", allocated_bytes() - before);
+    await_some("the charge for the reply", || (charged_bytes() - charged_before > REPLY_BYTES / 10 * 9).then_some(()));
 }
 
 /// Regression test: each shard with a coordinator had its own copy of all topic names and group configs.

@@ -38,7 +38,7 @@ use crate::io::{Instant, Io};
 use crate::limits::FILE_CHECK_INTERVAL;
 use crate::link::connection::{RECONNECT_DELAY, TrafficClass};
 use crate::link::frame::Sender;
-use crate::link::peers::{AddressBook, Event, PeerMessage, Peers};
+use crate::link::peers::{AddressBook, Event, Peers};
 use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
 /// Maximum idle time between two iterations of the event loop during bootstrap, and while a change is in progress.
@@ -560,10 +560,9 @@ impl<'a> EventLoop<'a> {
             }
             Message::Snapshot(part) => active.receive_snapshot_part(part)?,
             Message::Request(request) if active.term().is_some() => {
-                // The first copy of a large reply may still be on its way.
-                let cached = publisher.on_request(from, request, active, &self.member.driver);
-                if let Some(reply) = cached.filter(|reply| !self.peers.has_reply_backlog(from, reply.class())) {
-                    self.peers.reply(from, reply.clone());
+                let has_backlog = |class| self.peers.has_reply_backlog(from, class);
+                if let Some(reply) = publisher.on_request(from, request, active, &self.member.driver, has_backlog) {
+                    self.peers.reply(from, reply);
                 }
             }
             Message::Voters(offset, addresses) if offset > active.image().offset.max(self.member.hints.borrow().0) => {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::active::{QuorumController, Requester};
 use super::driver::DriverInbox;
-use super::large_replies::{LargeReplies, MIN_LARGE_REPLY_BYTES};
+use super::large_replies::{LargeReplies, LargeReply};
 use super::message::{ForwardedRequest, Message, NodeHeartbeat, SnapshotPart};
 use super::snapshot_batches;
 use super::storage::raft_log::RaftLog;
@@ -23,12 +23,11 @@ use crate::controller::voters::{AUTO_REPLACE_DISK, NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};
 use crate::link::connection::TrafficClass;
-use crate::link::frame::{self, Sender};
+use crate::link::frame::Sender;
 use crate::link::peers::PeerMessage;
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Voter;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::version::Version;
 
 /// How long the controller keeps its state for a peer node after the last heartbeat from it. It keeps state for at most
 /// `MAX_PEERS` peers.
@@ -71,7 +70,7 @@ struct PeerState {
     /// earlier requests can be dropped. The peer reports it in [`ForwardedRequest::oldest`].
     oldest: u64,
     /// The controller requests received from the peer in this Raft term, by sequence number, for detecting retries. The
-    /// value is the reply, or `None` before that is sent and after it is evicted.
+    /// value is the reply, or `None` if that is large or has not been sent.
     requests: BTreeMap<u64, Option<Message>>,
 }
 
@@ -144,26 +143,35 @@ impl Publisher {
     /// Removes unanswered controller requests from the deduplication table when the Raft term changes. The controller
     /// may have dropped them, so their retries must be handled as new requests.
     pub(super) fn on_new_term(&mut self) {
-        self.peers.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
+        for (incarnation, peer) in &mut self.peers {
+            peer.requests
+                .retain(|number, reply| reply.is_some() || self.large_replies.get((*incarnation, *number)).is_some());
+        }
     }
 
     /// Queues a request for the controller or for the driver of operations, unless it is a duplicate. For a duplicate,
-    /// returns the cached reply if there is one.
+    /// returns the cached reply if there is one, unless `has_backlog` shows that its first copy may be on its way.
     pub(super) fn on_request(
         &mut self,
         from: Sender,
         mut forwarded: ForwardedRequest,
         active: &mut QuorumController,
         driver: &DriverInbox,
-    ) -> Option<&Message> {
+        has_backlog: impl Fn(TrafficClass) -> bool,
+    ) -> Option<Message> {
         let it = self.peers.get_mut(&from.incarnation)?;
         it.oldest = it.oldest.max(forwarded.oldest);
         it.requests = it.requests.split_off(&it.oldest);
+        self.large_replies.confirm(from.incarnation, it.oldest);
         if planted!(RetryExecutedTwice) {
             it.requests.remove(&forwarded.number);
         }
         if forwarded.number < it.oldest || it.requests.contains_key(&forwarded.number) {
-            return self.peers[&from.incarnation].requests.get(&forwarded.number)?.as_ref();
+            return match it.requests.get(&forwarded.number)? {
+                Some(reply) => (!has_backlog(reply.class())).then(|| reply.clone()),
+                None if has_backlog(TrafficClass::Admin) => None,
+                None => self.large_replies.get((from.incarnation, forwarded.number))?.decode(),
+            };
         }
         it.requests.insert(forwarded.number, None);
         if let ControllerRequest::Operations(json) = forwarded.request {
@@ -282,7 +290,8 @@ impl Publisher {
     /// Takes the delayed controller replies that can now be sent: all unfenced brokers serve the changed metadata, or
     /// the maximum delay has passed. `own` identifies this node.
     pub(super) fn release(&mut self, image: &MetadataImage, own: Sender) -> Vec<(Sender, Message)> {
-        self.evict_large_replies();
+        self.large_replies.expire(self.io.coarse_now());
+        self.io.stats().replication.cached_reply_bytes.set(self.large_replies.bytes() as i64);
         if self.held.is_empty() {
             return Vec::new();
         }
@@ -304,25 +313,14 @@ impl Publisher {
     /// Keeps a copy of `reply` for the case that the request is resent.
     fn cache_reply(&mut self, (sender, number): Requester, reply: &Message, own: Sender) {
         let Some(peer) = self.peers.get_mut(&sender.incarnation) else { return };
-        // Only the replies to admin requests have a size that a client chooses.
-        let encoded = (reply.class() == TrafficClass::Admin).then(|| frame::encode(&own, Version::MAX, reply));
-        let bytes: usize = encoded.flatten().into_iter().flatten().map(|chunk| chunk.len()).sum();
-        if bytes >= MIN_LARGE_REPLY_BYTES {
+        match LargeReply::encode(reply) {
             // A reply to this node cannot be lost.
-            if sender.incarnation == own.incarnation {
-                return;
+            Some(_) if sender.incarnation == own.incarnation => {}
+            Some(large) => {
+                self.large_replies.insert(self.io.coarse_now(), (sender.incarnation, number), large);
+                peer.requests.insert(number, None);
             }
-            self.large_replies.push(self.io.coarse_now(), (sender, number), bytes);
-        }
-        peer.requests.insert(number, Some(reply.clone()));
-        self.evict_large_replies();
-    }
-
-    fn evict_large_replies(&mut self) {
-        while let Some((sender, number)) = self.large_replies.pop_evicted(self.io.coarse_now()) {
-            if let Some(reply) = self.peers.get_mut(&sender.incarnation).and_then(|it| it.requests.get_mut(&number)) {
-                *reply = None;
-            }
+            None => drop(peer.requests.insert(number, Some(reply.clone()))),
         }
     }
 

@@ -31,7 +31,7 @@ pub struct Publisher {
     row_generation: u64,
     /// The traffic of topics that are not in the table, and the rounds that it has waited.
     unknown: BTreeMap<Uuid, (Traffic, u32)>,
-    /// This core's share of the memory of the table, and the memory for sampling its partitions.
+    /// The memory for sampling this core's partitions, and its share of the table and of the controller's replies.
     memory: Reservation,
     /// This core's part of the memory of the HTTP server.
     http_memory: Reservation,
@@ -68,8 +68,9 @@ impl Publisher {
         }
         let Some(sampler) = self.broker.core.partition_sampler() else { return };
         let (generation, bytes) = shared.topics.with(io, |table| (table.row_generation(), table.memory_bytes())).await;
-        self.memory
-            .force_resize(bytes / self.broker.core.shards() + io.stats().partitions.get() as usize * SAMPLE_BYTES);
+        let reply_bytes: i64 = shared.core_stats().iter().map(|core| core.replication.cached_reply_bytes.get()).sum();
+        let share_bytes = (bytes + reply_bytes as usize) / self.broker.core.shards();
+        self.memory.force_resize(share_bytes + io.stats().partitions.get() as usize * SAMPLE_BYTES);
         if std::mem::replace(&mut self.row_generation, generation) != generation {
             sampler.request_all().await;
         }

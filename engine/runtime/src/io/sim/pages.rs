@@ -304,6 +304,8 @@ fn put(content: &mut Content, within: usize, bytes: &[u8]) {
     content.get_or_insert_with(|| Box::new([0; PAGE]))[within..within + bytes.len()].copy_from_slice(bytes);
 }
 
+/// Returns true if `bytes`, which is at most one page long, holds only zeros. It uses one `memcmp`, because a fuzzer
+/// traces each iteration of a loop.
 fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(64).all(|chunk| chunk.iter().fold(0, |all, byte| all | byte) == 0)
+    bytes == &[0; PAGE][..bytes.len()]
 }

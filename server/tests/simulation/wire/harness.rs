@@ -102,6 +102,11 @@ impl TestBroker {
         self.0.world.run_for(duration);
     }
 
+    /// Stalls the broker's new disk operations for `duration`.
+    pub(crate) fn hang_disks(&self, duration: Duration) {
+        self.0.world.hang_disks(self.0.broker, duration);
+    }
+
     /// Returns the names of the objects in the store that contain `text`.
     pub(crate) fn objects(&self, text: &str) -> Vec<String> {
         let store = self.0.remote_store.borrow().clone().expect("the broker has a store");

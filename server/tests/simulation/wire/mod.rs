@@ -13,6 +13,7 @@ mod identity;
 mod internal_topics;
 mod limits;
 mod order;
+mod retention;
 pub(crate) mod share_groups;
 mod shared_reads;
 mod streams_groups;

@@ -201,9 +201,9 @@ struct JournalState {
     open: CommitGroupBuilder,
     /// When the first entry was added to the journal write that is being assembled.
     opened: Instant,
-    /// When the journal write being assembled got its first entry, in seconds since the Unix epoch. The wall clock
-    /// equivalent of `opened`.
-    opened_s: u32,
+    /// The last reading of the wall clock, in seconds since the Unix epoch, and the [`Io::coarse_now`] at which it was
+    /// taken. Appends at the same coarse time share the reading.
+    wall_clock: (u32, Instant),
     last_sequence: u64,
     /// Total bytes written to the journal since startup, excluding file headers.
     written_bytes: u64,
@@ -272,7 +272,7 @@ impl Journal {
             open_large: None,
             open: CommitGroupBuilder::new(arena.clone()),
             opened: Instant::default(),
-            opened_s: 0,
+            wall_clock: (0, Instant::default()),
             last_sequence: start.last_sequence,
             written_bytes: 0,
             last_crc: start.last_crc,
@@ -430,12 +430,16 @@ impl Journal {
         }
         let mut state = self.state.borrow_mut();
         let is_first = state.open.is_empty();
+        let now = self.io.coarse_now();
         if is_first {
-            state.opened = self.io.coarse_now();
-            state.opened_s = self.io.wall_clock_s();
+            state.opened = now;
+        }
+        // A commit group stays open for as long as the disk stalls, so its entries can differ in age.
+        if is_first || state.wall_clock.1 != now {
+            state.wall_clock = (self.io.wall_clock_s(), now);
         }
         if entry.received_s == 0 {
-            entry.received_s = state.opened_s;
+            entry.received_s = state.wall_clock.0;
         }
         self.io.stats().journal.appended_bytes.add(payload.len() as u64);
         state.open.push(entry, payload, patch);

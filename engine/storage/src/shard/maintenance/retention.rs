@@ -56,6 +56,7 @@ impl RetentionEnforcer {
                 return;
             }
             let now_ms = self.context.steady_clock.now_ms(&self.context.io, steady_for);
+            let began = self.context.io.now();
             let behind_s = self.context.steady_clock.take_correction();
             let all = logs(&self.context.partitions.borrow());
             for log in all {
@@ -63,7 +64,9 @@ impl RetentionEnforcer {
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));
-                self.store.apply_retention(&self.context, &log, now_ms);
+                // Records that arrive during the pass must not appear to be from the future, or they are dated back.
+                let elapsed_ms = self.context.io.now().since(began).as_millis() as i64;
+                self.store.apply_retention(&self.context, &log, now_ms.map(|began_ms| began_ms + elapsed_ms));
             }
             self.context.steady_clock.on_corrected();
             if now_ms.is_some() && !self.context.is_shutting_down() {

@@ -7,13 +7,14 @@
 //!
 //! Invariant: a reader's progress does not depend on how long a block stays cached. A fetch waits for the loads that it
 //! starts; see [`RemoteReader::prepare_reads`]. If that wait was too short and the block leaves the cache unread, the
-//! next fetch of the offset waits much longer.
+//! next fetch of the offset waits much longer. If a fetch needs more blocks than the cache holds, its partitions take
+//! turns.
 
 mod search;
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -53,6 +54,8 @@ const BLOCK_PROTECTION: Duration = Duration::from_secs(2);
 const MAX_LOADS: usize = 4_096;
 /// How long a fetch waits for the load of an offset whose previous load was wasted. Clients wait 30 s for a response.
 const MAX_REPEATED_LOAD_WAIT: Duration = Duration::from_secs(10);
+/// The number of wasted loads from which an offset is loaded before the other offsets of its fetch.
+const MIN_WASTED_LOADS_FOR_PRIORITY: u32 = 2;
 /// How long after the last miss a load without a waiting fetch still waits for memory.
 const MAX_UNWANTED_TIME: Duration = Duration::from_secs(1);
 /// The interval at which a load that waits for memory looks for blocks that have become evictable with time.
@@ -119,7 +122,7 @@ struct Load {
     last_miss: Option<Instant>,
     /// True if the previous load of the offset has just failed.
     is_retry: bool,
-    /// True if the previous load of the offset was wasted.
+    /// True if a load of the offset was wasted since its last read.
     is_repeated: bool,
     /// Each fetch that waits for the load holds a clone.
     waiters: Rc<()>,
@@ -163,8 +166,9 @@ pub(crate) struct RemoteReader {
     /// By first offset.
     blocks: RefCell<BTreeMap<Key, Block>>,
     loads: RefCell<BTreeMap<Key, Load>>,
-    /// The offsets whose last load was wasted: its block left the cache unread, or it gave up waiting for memory.
-    wasted: RefCell<BTreeSet<Key>>,
+    /// The number of wasted loads of each offset since its last read or failure. A load is wasted if its block leaves
+    /// the cache unread, or if it gives up waiting for memory.
+    wasted: RefCell<BTreeMap<Key, u32>>,
     failures: RefCell<BTreeMap<Key, Failures>>,
     /// True if the last load that ended has failed.
     is_failing: Cell<bool>,
@@ -222,6 +226,7 @@ impl RemoteReader {
         if let Some(Some((chunks, aborted, is_sequential))) = read {
             self.loads.borrow_mut().entry(key).and_modify(|load| load.last_miss = None);
             self.failures.borrow_mut().remove(&key);
+            self.wasted.borrow_mut().remove(&key);
             self.changed.notify();
             if is_sequential && self.waiting.get() == 0 && self.begin_load(key) {
                 self.client.io().spawn(Class::CatchUp, self.clone().read_ahead(key, *pointer));
@@ -243,6 +248,9 @@ impl RemoteReader {
     /// fetches. A load that follows a failed one is not awaited, and one that follows a wasted one is awaited for
     /// longer. If the cache is full, the wait ends as soon as one position can be read, because only a read makes
     /// space.
+    ///
+    /// Loads get memory in the order in which they find their objects, so the same partition could lose in every fetch.
+    /// The offsets with the most wasted loads therefore start first, by at most `max_wait`.
     pub(crate) async fn prepare_reads(
         self: &Rc<Self>,
         positions: &[(PartitionId, RemotePointer, i64)],
@@ -251,6 +259,23 @@ impl RemoteReader {
         if planted!(SlowConsumerMissesBlock) {
             return;
         }
+        let keys = positions.iter().map(|(id, pointer, offset)| (*id, pointer.generation, *offset));
+        let missing = keys.filter(|key| self.with_block(*key, |_| ()).is_none());
+        let most_wasted = missing.map(|key| self.wasted_loads(key)).max().unwrap_or(0);
+        if most_wasted >= MIN_WASTED_LOADS_FOR_PRIORITY {
+            or(self.load_and_wait(positions, most_wasted, max_wait), self.client.io().sleep(max_wait)).await;
+        }
+        self.load_and_wait(positions, 0, max_wait).await;
+    }
+
+    /// Starts the loads of those `positions` that have at least `min_wasted_loads`, and waits as
+    /// [`RemoteReader::prepare_reads`] describes.
+    async fn load_and_wait(
+        self: &Rc<Self>,
+        positions: &[(PartitionId, RemotePointer, i64)],
+        min_wasted_loads: u32,
+        max_wait: Duration,
+    ) {
         let io = self.client.io();
         let mut keys = Vec::with_capacity(positions.len());
         for (id, pointer, offset) in positions {
@@ -260,7 +285,9 @@ impl RemoteReader {
                 block.progress = block.progress.min(Progress::Unread);
                 block.last_use = io.now();
             });
-            self.load_if_missing(key, pointer);
+            if self.wasted_loads(key) >= min_wasted_loads {
+                self.load_if_missing(key, pointer);
+            }
             keys.push(key);
         }
         let _waiters = self.join_loads(&keys);
@@ -335,7 +362,12 @@ impl RemoteReader {
         if wasted.len() >= 2 * MAX_LOADS {
             wasted.clear();
         }
-        wasted.insert(key);
+        let count = wasted.entry(key).or_default();
+        *count = count.saturating_add(1);
+    }
+
+    fn wasted_loads(&self, key: Key) -> u32 {
+        self.wasted.borrow().get(&key).copied().unwrap_or(0)
     }
 
     fn has_just_failed(&self, key: Key) -> bool {
@@ -373,7 +405,7 @@ impl RemoteReader {
         }
         let began = self.client.io().now();
         let is_retry = self.has_just_failed(key);
-        let is_repeated = self.wasted.borrow_mut().remove(&key);
+        let is_repeated = self.wasted_loads(key) > 0;
         loads.insert(key, Load { began, last_miss: Some(began), is_retry, is_repeated, waiters: Rc::default() });
         true
     }
@@ -416,6 +448,7 @@ impl RemoteReader {
                 error = wrong_store;
             }
             self.is_failing.set(true);
+            self.wasted.borrow_mut().remove(&key);
             io.sleep_until(self.record_failure(key, began, error)).await;
         } else {
             self.failures.borrow_mut().remove(&key);

@@ -69,6 +69,34 @@ fn a_slow_consumer_gets_more_partitions_than_the_cache_holds() {
 }
 
 #[test]
+fn the_partitions_of_a_slow_consumer_take_turns_in_a_full_cache() {
+    const PARTITIONS: i32 = 8;
+    const FETCHES: i64 = 24;
+    /// With so little memory, the four partitions of a shard share one block. Priority begins after two wasted loads.
+    const MAX_EMPTY_FETCHES: u32 = 5;
+    let tiered = Tiered::with_memory(256 << 10);
+    tiered.create("old", PARTITIONS, EVICTED);
+    for partition in 0..PARTITIONS {
+        (0..FETCHES).for_each(|_| tiered.produce("old", partition, &[1], 4_000));
+    }
+    tiered.await_eviction("old", FETCHES);
+    let mut positions: Vec<_> = (0..PARTITIONS).map(|partition| ("old", partition, 0)).collect();
+    let mut empty_fetches = [0; PARTITIONS as usize];
+    for _ in 0..FETCHES {
+        let mut request = fetch_request(&positions);
+        // Each partition returns one batch, and the response has space for all of them.
+        request.topics.iter_mut().for_each(|topic| topic.partitions[0].partition_max_bytes = 6_000);
+        let (fetched, _) = tiered.fetch(request);
+        for (((.., offset), count), result) in positions.iter_mut().zip(&mut empty_fetches).zip(fetched) {
+            *offset = result.end.unwrap_or(*offset);
+            *count = if result.end.is_some() { 0 } else { *count + 1 };
+        }
+        assert!(empty_fetches.iter().all(|count| *count <= MAX_EMPTY_FETCHES), "{empty_fetches:?} at {positions:?}");
+        tiered.broker.run_for(secs(8));
+    }
+}
+
+#[test]
 fn a_hung_store_hardly_delays_the_local_partitions_of_a_fetch() {
     let tiered = old_and_live();
     tiered.store.set_mode(StoreMode::Hung);

@@ -265,6 +265,13 @@ mod node_seeds {
         check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 8);
     }
 
+    /// Regression test: a partition moves between two data directories three times while descriptors are short.
+    #[test]
+    fn moves_leave_no_old_directory() {
+        let workload = WorkloadSpec { run_seed: |seed| guarded::run_seed(RECORDS.run_seed, seed), ..RECORDS };
+        assert_eq!(run_seeds(workload, 392..393, 1).failures(), Vec::<String>::new());
+    }
+
     #[test]
     fn coordinators_stay_consistent_over_sasl() {
         let run_seed = |seed| guarded::run_seed(COORDINATORS.run_seed, seed);

@@ -20,7 +20,6 @@ use crate::io::{Instant, LocalFuture, SharedRateLimiter, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::maintenance::relocation::{MoveOutcome, Relocation, RelocationContext, remove_copy, staging_name};
 use crate::log::partition::SharedLog;
-use crate::log::partition::directory::DirContents;
 use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{LogCopy, LogSize};
@@ -28,7 +27,7 @@ use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::storage::housekeeping::Housekeeper;
 use crate::shard::storage::max_disk::MaxDisk;
-use crate::shard::storage::removal::remove_partition_dir;
+use crate::shard::storage::removal::remove_moved_dir;
 
 /// The broker config that limits the combined rate of all moves.
 const MOVE_RATE_CONFIG: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
@@ -427,17 +426,7 @@ impl Moves {
             }
             self.context.io.sleep(POLL_INTERVAL).await;
         }
-        let data_dir = dir.parent().expect("a partition directory must have a parent data directory");
-        let removed = async {
-            // A log without segments has never claimed its directory, so the path may belong to another partition.
-            let is_foreign = DirContents::read(&self.context.io, &dir).await?.metadata.belongs_to_other(id);
-            if is_foreign {
-                Ok(())
-            } else {
-                remove_partition_dir(&self.context.io, &self.store.trash, data_dir, &dir).await
-            }
-        };
-        match removed.await {
+        match remove_moved_dir(&self.context.io, &self.store.trash, id, &dir).await {
             // A log without segments has no directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {

@@ -28,7 +28,8 @@ use crate::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io};
 use crate::log::PartitionId;
-use crate::log::partition::{SharedLog, directory};
+use crate::log::partition::SharedLog;
+use crate::log::partition::directory::{self, DirContents};
 use crate::log::segment::trash::Trash;
 use crate::metadata::image::Topic;
 use crate::protocol::Uuid;
@@ -229,13 +230,38 @@ async fn rename_for_deletion(io: &Io, dir: &Path, to_delete: &Path) -> io::Resul
 
 /// Deletes a partition directory, renaming it first so that its name is free immediately.
 pub async fn remove_partition_dir(io: &Io, trash: &Trash, data_dir: &Path, dir: &Path) -> io::Result<()> {
-    // Use a random name. A descriptive one could collide with a directory that failed to be deleted, or exceed the file
-    // name length limit.
-    let to_delete = data_dir.join(format!("{PENDING_DELETE_PREFIX}{:016x}", io.random_u64()));
+    let to_delete = pending_delete_path(io, data_dir);
     match rename_for_deletion(io, dir, &to_delete).await? {
         true => delete_renamed(io, trash, data_dir, &to_delete).await,
         false => io.sync_dir(data_dir).await,
     }
+}
+
+/// Deletes `dir`, which the partition `id` has been moved from. Retries each step while a resource is exhausted.
+///
+/// # Errors
+/// If a step fails for another reason. `NotFound` if the log had no segments, and therefore no directory.
+pub(in crate::shard) async fn remove_moved_dir(io: &Io, trash: &Trash, id: PartitionId, dir: &Path) -> io::Result<()> {
+    const OPERATION: &str = "removing the old directory of a moved partition";
+    let data_dir = dir.parent().expect("a partition directory must have a parent data directory");
+    let contents = retry_on_exhaustion(io, OPERATION, async || DirContents::read(io, dir).await).await?;
+    // A log without segments has never claimed its directory, so the path may belong to another partition.
+    if contents.metadata.belongs_to_other(id) {
+        return Ok(());
+    }
+    let to_delete = pending_delete_path(io, data_dir);
+    match retry_on_exhaustion(io, OPERATION, async || rename_for_deletion(io, dir, &to_delete).await).await? {
+        true => {
+            retry_on_exhaustion(io, OPERATION, async || delete_renamed(io, trash, data_dir, &to_delete).await).await
+        }
+        false => retry_on_exhaustion(io, OPERATION, async || io.sync_dir(data_dir).await).await,
+    }
+}
+
+/// Returns a random path that marks a directory for deletion. A descriptive name could collide with a directory that
+/// failed to be deleted, or exceed the file name length limit.
+fn pending_delete_path(io: &Io, data_dir: &Path) -> PathBuf {
+    data_dir.join(format!("{PENDING_DELETE_PREFIX}{:016x}", io.random_u64()))
 }
 
 /// Deletes a partition directory that was renamed to mark it for deletion. Makes the rename durable first, so that a

@@ -115,7 +115,9 @@ fn check(validated: &Validated<'_>, input: &[u8], rules: &TopicRules, append: &A
 
     let before = BatchView::parse(input).expect("accepted input must parse as a batch");
     assert_eq!(plain(&before, scratch), plain(&view, scratch), "validation must not change the records");
-    if validated.log_append_time_ms.is_none() {
+    // If the client has marked its batch as LogAppendTime, validation checks the header's timestamp and not those of
+    // the records, as Kafka does.
+    if validated.log_append_time_ms.is_none() && before.attributes().timestamp_type() == TimestampType::CreateTime {
         let again =
             validate(&validated.batch, rules, append, scratch).expect("a validated batch must pass validation again");
         assert_eq!(again.batch, validated.batch);

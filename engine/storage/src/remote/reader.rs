@@ -167,7 +167,7 @@ pub(crate) struct RemoteReader {
     blocks: RefCell<BTreeMap<Key, Block>>,
     loads: RefCell<BTreeMap<Key, Load>>,
     /// The number of wasted loads of each offset since its last read or failure. A load is wasted if its block leaves
-    /// the cache unread, or if it gives up waiting for memory.
+    /// the cache unread, or if it stops waiting for memory.
     wasted: RefCell<BTreeMap<Key, u32>>,
     failures: RefCell<BTreeMap<Key, Failures>>,
     /// True if the last load that ended has failed.
@@ -250,7 +250,7 @@ impl RemoteReader {
     /// space.
     ///
     /// Loads get memory in the order in which they find their objects, so the same partition could lose in every fetch.
-    /// The offsets with the most wasted loads therefore start first, by at most `max_wait`.
+    /// The offsets with the most wasted loads are therefore loaded first. The other loads start up to `max_wait` later.
     pub(crate) async fn prepare_reads(
         self: &Rc<Self>,
         positions: &[(PartitionId, RemotePointer, i64)],
